@@ -36,7 +36,8 @@ def cores_of_rank(ranks: int) -> int:
 
     srun binds each rank to cores of its own, so under Slurm the node's cores are what is divided.
     """
-    own, on_node = usable_cores(), os.environ.get("SLURM_CPUS_ON_NODE", "")
+    own = usable_cores()
+    on_node = os.environ.get("SLURM_CPUS_ON_NODE", "")
     return max(1, min(own, (int(on_node) if on_node.isdecimal() else own) // ranks))
 
 

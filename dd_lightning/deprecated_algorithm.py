@@ -53,7 +53,7 @@ class TensorRuns(Balanced):
 def agreement(gradients: Sequence[Tensor], weights: Sequence[float]) -> float:
     from dd_lightning.algorithm.merge import Average, merge_fragment
 
-    return merge_fragment([{"": one} for one in gradients], weights, Average())[1]
+    return merge_fragment([{"": gradient} for gradient in gradients], weights, Average())[1]
 
 
 def average_rule_names(
@@ -62,7 +62,9 @@ def average_rule_names(
     from dd_lightning.algorithm.fragments import canonical_name, embedding_names
 
     names = [canonical_name(name) for name, _ in module.named_parameters(remove_duplicate=False)]
-    return embedding_names(module) | {one for one in names if pattern and re.search(pattern, one)}
+    return embedding_names(module) | {
+        name for name in names if pattern and re.search(pattern, name)
+    }
 
 
 def check_int(
@@ -151,7 +153,7 @@ def algorithm_name(name: str) -> Any:
     """
     if name == "PRESETS":
         warn("dd_lightning.algorithm.PRESETS", _ADVICE[preset])
-        return {one: preset(one) for one in ("paper", "short_run", "diloco", "streaming")}
+        return {name: preset(name) for name in ("paper", "short_run", "diloco", "streaming")}
     for value, advice in _ADVICE.items():
         if value.__name__ == name:
             warn(f"dd_lightning.algorithm.{name}", advice)
@@ -162,5 +164,6 @@ def algorithm_name(name: str) -> Any:
 def add_old_names() -> None:
     """Make `dd_lightning.algorithm` find its old names, some of which lead to packages above it."""
     package = vars(algorithm)
-    find, names = package["__getattr__"], package["__all__"]
+    find = package["__getattr__"]
+    names = package["__all__"]
     package["__getattr__"] = lambda name: find(name) if name in names else algorithm_name(name)

@@ -34,9 +34,11 @@ _TRAINING_NAME = re.compile(
     r"(^|_)((bos|eos|eot|pad|unk|sep|cls|mask|image|start|end|stop|per)_token"
     r"|(forward|backward|fwd|bwd|first|second|per)_pass)$"
 )
+# Values that are harmless under an ambiguous name: 0.3ms; 512 or <eos>; a plain word.
 _MEASURE = re.compile(r"[+-]?(\d{0,9}\.\d+(e[+-]?\d+)?|\de[+-]?\d\d?)([mµn]?s|%)?")
 _TOKEN_OR_COUNT = re.compile(r"-?\d{1,9}|<[^\s<>]{1,30}>|\[[A-Z_]{1,12}\]|\W{1,4}")
 _SHORT_WORD = re.compile(r"[a-z_]{1,10}")
+# A key has eight characters or more, with a capital, a digit, or 16 small letters in a row.
 _KEY = re.compile(r"(?=.*[A-Z\d]|[a-z]{16})\w[\w+/=-]{7,}")
 # Switches, references to variables, and the placeholders in our own advice.
 _NO_SECRET = re.compile(r"(?i:|true|false|null|none|anon)|\d{1,3}|\.\.\.|\$(\{.*\}|[A-Z_]+)|<\w+>")
@@ -72,6 +74,7 @@ _LOGIN_OF_VALUE = re.compile(
 _QUERY = re.compile(
     r"""(://[^\s?"]{1,2000}+\?)(?=[^\s/=]{1,200}=|\w{16})([^\s'"]*[^\s'"\\,.:;)\]}])"""
 )
+# Services begin their tokens with a prefix, so these are found under any name.
 _KNOWN_FORMAT = re.compile(
     r"""\b(?:
         (?:hf_|gh[oprsu]_|sk-|gsk_|xai-|AKIA|ASIA)(?=[a-z]*[A-Z\d])[A-Za-z\d]{16,}
@@ -81,6 +84,7 @@ _KNOWN_FORMAT = re.compile(
     )""",
     re.VERBOSE,
 )
+# A word of a shell command with 16 letters or digits in a row, which is no part of a path.
 _RANDOM_WORD = re.compile(r"(?<![\w./-])(?=[\w-]*[A-Z\d])(?=[\w-]*[A-Za-z\d]{16})[\w-]+(?![\w./-])")
 _PUBLIC_WORD = re.compile(  # of a shell command: a URL, a path, a data file or a common verb
     r"""['"]?(\w+://\S+|[~./][a-z\d_./-]+|[\w./{},*-]+(\.(tar|t?gz|zst|jsonl?|txt|sh)|/activate)"""
@@ -99,17 +103,24 @@ def mask(value: Any, name: str = "") -> Any:
         name: the setting that has this value.
     """
     if isinstance(value, Mapping):
-        masked: Any = {key: mask(one, str(key)) for key, one in value.items()}
+        masked: Any = {key: mask(inner, str(key)) for key, inner in value.items()}
         return dict.fromkeys(masked, MASK) if _is_secret(name, str(value)) else masked
-    if isinstance(value, list | tuple):  # in a script's arguments, a flag names the next word
-        flags = [one if re.fullmatch(r"--?[\w.-]+", str(one)) else name for one in ("", *value)]
-        return [
-            mask(one, name if str(one).startswith("--") else str(flag))
-            for flag, one in zip(flags, value, strict=False)
-        ]
+    if isinstance(value, list | tuple):
+        return _mask_words(value, name)
     if isinstance(value, str):
         return _mask_value(value, name)
     return MASK if isinstance(value, int) and _is_secret(name, str(value)) else value
+
+
+def _mask_words(words: list[Any] | tuple[Any, ...], name: str) -> list[Any]:
+    """Mask the items of a list. In a script's arguments, a flag names the word after it."""
+    masked = []
+    previous = ""
+    for word in words:
+        is_value_of_flag = re.fullmatch(r"--?[\w.-]+", previous) and not str(word).startswith("--")
+        masked.append(mask(word, previous if is_value_of_flag else name))
+        previous = str(word)
+    return masked
 
 
 def mask_text(text: str) -> str:
@@ -134,7 +145,8 @@ def mask_output(settings: Any = None) -> None:
         mask(value, name)
     mask(settings)
     for name in ("stdout", "stderr"):
-        if not isinstance(stream := getattr(sys, name), _MaskedStream | None):
+        stream = getattr(sys, name)
+        if stream is not None and not isinstance(stream, _MaskedStream):
             setattr(sys, name, _MaskedStream(stream))
 
 
@@ -174,7 +186,8 @@ def _plain_name(name: str) -> str:
 
 def _is_secret(name: str, value: str) -> bool:
     """Return whether a setting, variable or flag of this name holds a secret."""
-    plain, is_variable = _plain_name(name), name.isupper()
+    plain = _plain_name(name)
+    is_variable = name.isupper()
     if _NO_SECRET.fullmatch(value) or _TRAINING_NAME.search(plain):
         return False
     if plain in ("u", "user", "login"):
@@ -182,7 +195,8 @@ def _is_secret(name: str, value: str) -> bool:
     if plain == "export":  # Slurm's option has values only as NAME=VALUE
         return "=" in value
     if plain in OPAQUE_SETTINGS:
-        return not (name.startswith("--") and _SHORT_WORD.fullmatch(value))
+        is_scripts_choice = name.startswith("--") and _SHORT_WORD.fullmatch(value)  # --setup small
+        return not is_scripts_choice
     if _SECRET_NAME.search(plain):
         return not (plain == "pwd" and value.startswith("/"))  # the working directory
     if re.search(r"(^|_)keys?$", plain):  # most keys name a column, a metric or a file
@@ -198,7 +212,8 @@ def _looks_random(value: str) -> bool:
     """Return whether a value has a stretch of letters and digits that does not read as words."""
     for stretch in re.findall(r"[A-Za-z\d]{8,}", value):
         lengths = list(map(len, re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|\d+", stretch)))
-        if len(stretch) <= 3 * len(lengths) or max(lengths) >= 16:
+        has_short_pieces = len(stretch) <= 3 * len(lengths)  # as in aB3x9Qz, unlike valLossMean
+        if has_short_pieces or max(lengths) >= 16:
             return True
     return re.search(r"(?i)[\da-f]{12}|[a-z\d]{24}", value) is not None
 
@@ -228,15 +243,19 @@ def _replace(text: str, hide: Callable[[str], str]) -> str:
     if "://" in text:
         text = _LOGIN.sub(lambda found: hide(found[0]), text)
         text = _QUERY.sub(lambda found: found[1] + hide(found[2]), text)
-    pieces, end = [], 0
+    pieces = []
+    end = 0
     for form in _NAME_FORMS.finditer(text):
         name = "".join(form.groups(""))
-        may_be_secret = form.start() >= end and _is_secret(name, _ANY_KEY)
-        if may_be_secret and (found := _VALUE.match(text, form.end())):
+        is_inside_last_secret = form.start() < end
+        if is_inside_last_secret or not _is_secret(name, _ANY_KEY):
+            continue
+        found = _VALUE.match(text, form.end())
+        if found:
             is_quoted = found[0][0] in "'\""
             value = found[0][1:-1] if is_quoted else found[0].rstrip(",;)]}`")
             if _is_secret(name, value):
-                start = found.start() + is_quoted
+                start = found.start() + 1 if is_quoted else found.start()
                 pieces += [text[end:start], hide(value)]
                 end = start + len(value)
     return _KNOWN_FORMAT.sub(lambda found: hide(found[0]), "".join([*pieces, text[end:]]))
@@ -249,6 +268,14 @@ def _remember_shell(lines: str) -> None:
         _remember(secret.strip("'\""))
 
 
+def _is_worth_remembering(part: str) -> bool:
+    is_word_or_number = re.fullmatch(r"[a-z_]+|[\d.]+", part)
+    least_length = 14 if is_word_or_number else 7
+    if len(part) < least_length or part in _seen or MASK in part:
+        return False
+    return not os.path.exists(part)
+
+
 def _remember(secret: str) -> str:
     """Remember a secret, with the password of a login and the signature of a query; return MASK.
 
@@ -256,12 +283,7 @@ def _remember(secret: str) -> str:
     """
     global _seen
     parts = {secret, secret.partition(":")[2], *re.findall(r"=([^&]{20,})", secret)}
-    new = {
-        part
-        for part in {*parts, *map(unquote, parts)}
-        if len(part) >= (14 if re.fullmatch(r"[a-z_]+|[\d.]+", part) else 7)
-        and not (part in _seen or MASK in part or os.path.exists(part))
-    }
+    new = set(filter(_is_worth_remembering, {*parts, *map(unquote, parts)}))
     if new:
         _seen = tuple(sorted({*_seen, *new}, key=len, reverse=True))
     return MASK

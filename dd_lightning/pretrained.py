@@ -32,7 +32,7 @@ def find_pretrained(module: nn.Module) -> dict[str, Any]:
 
 def _library_class(model: nn.Module) -> type | None:
     """Return the model's class in its library, skipping subclasses made by FSDP or the user."""
-    classes = [one for one in type(model).__mro__ if _library(one) in LIBRARIES]
+    classes = [kind for kind in type(model).__mro__ if _library(kind) in LIBRARIES]
     return classes[0] if classes and hasattr(classes[0], "save_pretrained") else None
 
 
@@ -49,8 +49,14 @@ def describe(model: Any) -> dict[str, Any]:
     if adapters:
         fields = {name: config.to_dict() for name, config in adapters.items()}
         found["adapters"] = json.loads(json.dumps(fields, default=plain))
-    saved = (one for one in model.parameters() if one.requires_grad or not adapters)
-    dtypes = {str(one.dtype).removeprefix("torch.") for one in saved if one.is_floating_point()}
+    saved = (
+        parameter for parameter in model.parameters() if parameter.requires_grad or not adapters
+    )
+    dtypes = {
+        str(parameter.dtype).removeprefix("torch.")
+        for parameter in saved
+        if parameter.is_floating_point()
+    }
     found["dtype"] = dtypes.pop() if len(dtypes) == 1 else "float32"
     if found["library"] == "peft":
         base = model.get_base_model()

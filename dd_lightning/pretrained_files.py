@@ -26,7 +26,8 @@ from dd_lightning.protocol.model.model_files import MOST_FILES_BYTES
 
 log = logging.getLogger(__name__)
 
-INDEX, ROWS = "dd_lightning.json", "dd_lightning.rows"  # in the archive, not in the export
+INDEX = "dd_lightning.json"  # in the archive, and not in the export
+ROWS = "dd_lightning.rows"  # likewise
 SUFFIXES = (".json", ".txt", ".model", ".jinja", ".spm", ".codes", ".tiktoken", ".tokenizer")
 MOST_WHOLE_BYTES = 4 << 20  # of a resized embedding; of a larger one only the new rows travel
 MOST_UNPACKED_BYTES = 16 * MOST_FILES_BYTES
@@ -53,7 +54,9 @@ def _pack(module: nn.Module, tokenizer: Any, folder: Path) -> bytes:
     folders = _save_sentence_model(module, folder)
     if tokenizer is not None and not folders:
         tokenizer.save_pretrained(folder)
-    files = {one.relative_to(folder).as_posix(): one for one in folder.rglob("*") if one.is_file()}
+    files = {
+        path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()
+    }
     rows = dict(_added_rows(module))
     if not files and not rows:
         return b""
@@ -82,7 +85,9 @@ def _save_sentence_model(module: nn.Module, folder: Path) -> dict[str, str]:
     def note(prefix: str, path: Any, *_: Any, **__: Any) -> None:
         folders[prefix] = Path(path).relative_to(folder).as_posix()
 
-    writers = [(prefix, one, "save_pretrained") for prefix, one in find_pretrained(module).items()]
+    writers = [
+        (prefix, model, "save_pretrained") for prefix, model in find_pretrained(module).items()
+    ]
     for path, child in module.named_modules():
         if hasattr(child, "save_torch_weights"):
             writers.append((canonical_name(f"{path}.x")[:-1], child, "save_torch_weights"))
@@ -95,7 +100,7 @@ def _save_sentence_model(module: nn.Module, folder: Path) -> dict[str, str]:
 
 
 def _is_sentence_model(module: nn.Module) -> bool:
-    libraries = {one.__module__.partition(".")[0] for one in type(module).__mro__}
+    libraries = {kind.__module__.partition(".")[0] for kind in type(module).__mro__}
     return (
         "sentence_transformers" in libraries
         and isinstance(module, nn.Sequential)
@@ -127,7 +132,7 @@ def former_vocabulary(model: Any) -> int | None:
     except (OSError, ValueError):
         return None
     before, now = (
-        getattr(one.get_text_config(), "vocab_size", None) for one in (source, model.config)
+        getattr(config.get_text_config(), "vocab_size", None) for config in (source, model.config)
     )
     return None if before == now else before
 
@@ -140,11 +145,11 @@ def embeddings_of(model: Any) -> dict[str, tuple[str, Tensor]]:
     found: dict[int, str] = {}
     for method in ("get_output_embeddings", "get_input_embeddings"):
         with contextlib.suppress(AttributeError, NotImplementedError):  # it has no such layer
-            found |= {id(one): method for one in getattr(model, method)().parameters()}
+            found |= {id(parameter): method for parameter in getattr(model, method)().parameters()}
     return {
-        canonical_name(name): (found[id(one)], one)
-        for name, one in model.named_parameters()
-        if id(one) in found and model.peft_config.keys().isdisjoint(name.split("."))
+        canonical_name(name): (found[id(parameter)], parameter)
+        for name, parameter in model.named_parameters()
+        if id(parameter) in found and model.peft_config.keys().isdisjoint(name.split("."))
     }
 
 
@@ -186,13 +191,15 @@ class ModelFiles:
     def _read(self, archive: zipfile.ZipFile) -> None:
         from safetensors.torch import load
 
-        if sum(one.file_size for one in archive.infolist()) > MOST_UNPACKED_BYTES:
+        if sum(entry.file_size for entry in archive.infolist()) > MOST_UNPACKED_BYTES:
             raise ValueError(f"they are larger than {MOST_UNPACKED_BYTES >> 20} MiB")
         self._files = {name: archive.read(name) for name in archive.namelist()}
-        index, self.rows = json.loads(self._files.pop(INDEX)), load(self._files.pop(ROWS))
-        self.folders, self.left_out = index["folders"], index["left_out"]
+        index = json.loads(self._files.pop(INDEX))
+        self.rows = load(self._files.pop(ROWS))
+        self.folders = index["folders"]
+        self.left_out = index["left_out"]
         wrong = [name for name in self._files if not _is_allowed(name)]
-        if wrong := wrong + [one for one in self.folders.values() if not _is_inside(one)]:
+        if wrong := wrong + [folder for folder in self.folders.values() if not _is_inside(folder)]:
             raise ValueError(f"{wrong[0]!r} is no data inside the folder")
 
     def write(self, out: Path) -> bool:

@@ -117,7 +117,8 @@ class _Size:
 def _check_limits(events: Iterable[yaml.Event]) -> None:
     """Measure the document from the parser's events, before anything is built or expanded."""
     anchors: dict[str | None, _Size] = {}
-    parents, total = [_Size()], _Size(values=0)
+    parents = [_Size()]
+    total = _Size(values=0)
     for event in events:
         if isinstance(event, yaml.CollectionEndEvent):
             done = parents.pop()

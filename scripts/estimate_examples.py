@@ -37,7 +37,8 @@ def printed(command: str) -> str:
 def column(name: str, nodes: int) -> dict[str, str]:
     own = f"--parameters={LLAMAS[name]} launcher.learner.nodes={nodes}"
     found = json.loads(printed(f"estimate {SETTINGS} {own}"))
-    host, pinned = found["learner_memory"] / 1e9, found["pinned_memory"] / 1e9
+    host = found["learner_memory"] / 1e9
+    pinned = found["pinned_memory"] / 1e9
     return {
         "Llama 3": f"{name}, {8 * nodes} GPUs",
         "---": "---",

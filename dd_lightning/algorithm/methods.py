@@ -34,5 +34,5 @@ class SparseAverage:
     merges_all = True
 
     def __call__(self, gradients: list[Tensor], weights: list[float]) -> Tensor:
-        senders = weighted_average([one != 0 for one in gradients], weights)
+        senders = weighted_average([gradient != 0 for gradient in gradients], weights)
         return weighted_average(gradients, weights) / senders.masked_fill_(senders == 0, 1)

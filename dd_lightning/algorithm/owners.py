@@ -74,7 +74,9 @@ def deal(weights: Sequence[Tensor], mesh: Sequence[int]) -> Iterator[Owners]:
     work = dict.fromkeys(itertools.product(*map(range, mesh)), 0)
     elements = dict.fromkeys(work, 0)
     owners: Owners = {}
-    for weight in sorted(weights, key=lambda one: (_cost(one.shape), one.shape), reverse=True):
+    for weight in sorted(
+        weights, key=lambda weight: (_cost(weight.shape), weight.shape), reverse=True
+    ):
         rank = min(work, key=work.__getitem__)
         if elements[rank] and elements[rank] + weight.numel() > ROUND_ELEMENTS:
             yield owners
@@ -145,24 +147,30 @@ class _Round:
         group = self.axes[axis].group
         like = next(iter(parts.values()))
         ranks = range(group.size())
-        owned = [[one for one in parts if self.owners[one][axis] == rank] for rank in ranks]
+        owned = [
+            [weight for weight in parts if self.owners[weight][axis] == rank] for rank in ranks
+        ]
         own = owned[group.rank()]
-        lengths = {one: _shard_lengths(one.shape[dim], group.size()) for one in own}
+        lengths = {weight: _shard_lengths(weight.shape[dim], group.size()) for weight in own}
 
         def shape_at(rank: int, weight: Tensor) -> tuple[int, ...]:
             shape = parts[weight].shape
             return (*shape[:dim], lengths[weight][rank], *shape[dim + 1 :])
 
-        sent = [[parts[one] for one in its] for its in owned]
+        sent = [[parts[weight] for weight in its] for its in owned]
         came = _exchange(
-            sent, [[shape_at(rank, one) for one in own] for rank in ranks], like, group
+            sent, [[shape_at(rank, weight) for weight in own] for rank in ranks], like, group
         )
-        wholes = ((one, torch.cat(shards, dim)) for one, *shards in zip(own, *came, strict=True))
-        cut = [whole.split(lengths[one], dim) for one, whole in self.results(wholes, axis + 1)]
+        wholes = (
+            (weight, torch.cat(shards, dim)) for weight, *shards in zip(own, *came, strict=True)
+        )
+        cut = [
+            whole.split(lengths[weight], dim) for weight, whole in self.results(wholes, axis + 1)
+        ]
         back = [[shards[rank] for shards in cut] for rank in ranks]
         came = _exchange(back, [[part.shape for part in its] for its in sent], like, group)
         results = dict(zip(itertools.chain(*owned), itertools.chain(*came), strict=True))
-        yield from ((one, results[one]) for one in parts)
+        yield from ((weight, results[weight]) for weight in parts)
 
 
 def _exchange(
@@ -174,9 +182,11 @@ def _exchange(
     """Send each rank its tensors, and return those of the expected shapes from each rank."""
     sizes = [[math.prod(shape) for shape in shapes] for shapes in expected]
     totals = [sum(its) for its in sizes]
-    outgoing = torch.cat([like.new_empty(0), *(one.flatten() for one in itertools.chain(*sent))])
+    outgoing = torch.cat(
+        [like.new_empty(0), *(piece.flatten() for piece in itertools.chain(*sent))]
+    )
     incoming = like.new_empty(sum(totals))
-    sent_totals = [sum(one.numel() for one in its) for its in sent]
+    sent_totals = [sum(piece.numel() for piece in its) for its in sent]
     dist.all_to_all_single(incoming, outgoing, totals, sent_totals, group=group)
     pieces = iter(incoming.split(list(itertools.chain(*sizes))))
     return [[next(pieces).view(shape) for shape in shapes] for shapes in expected]
@@ -216,8 +226,8 @@ def _placements(weight: Any) -> Sequence[Any]:
     """
     from torch.distributed.tensor import Replicate, Shard
 
-    cuts = [one for one in weight.placements if not one.is_replicate()]
-    is_plain = len({one.dim for one in cuts if type(one) is Shard}) == len(cuts)
+    cuts = [placement for placement in weight.placements if not placement.is_replicate()]
+    is_plain = len({cut.dim for cut in cuts if type(cut) is Shard}) == len(cuts)
     return tuple(weight.placements) if is_plain else (Replicate(),) * weight.device_mesh.ndim
 
 

@@ -85,7 +85,8 @@ class _Blocks:
         rows = math.prod(shape[:1])
         columns = math.prod(shape[1:])
         height, width = (
-            next(side for side in range(SIDE, 0, -1) if one % side == 0) for one in (rows, columns)
+            next(side for side in range(SIDE, 0, -1) if length % side == 0)
+            for length in (rows, columns)
         )
         self._shape = tuple(shape)
         self._grid = (rows // height, height, columns // width, width)

@@ -30,19 +30,21 @@ BLOCK = 512
 
 def whiten_by_solve(matrices: Sequence[Tensor], tile: int, threads: int = 1) -> None:
     """Whiten each matrix in place. A tile that is being worked on takes twice its memory on top."""
-    tiles = [one for matrix in matrices if min(matrix.shape) > 1 for one in _tiles(matrix, tile)]
-    if threads == 1 or all(one.numel() < LEAST_FOR_THREADS for one in tiles):
-        for one in tiles:
-            _whiten(one, map)
+    tiles = [
+        block for matrix in matrices if min(matrix.shape) > 1 for block in _tiles(matrix, tile)
+    ]
+    if threads == 1 or all(tile.numel() < LEAST_FOR_THREADS for tile in tiles):
+        for block in tiles:
+            _whiten(block, map)
         return
     # Several tiles share the workers, which would otherwise idle while one tile is factorized.
     with ThreadPoolExecutor(threads) as workers, ThreadPoolExecutor(threads) as leaders:
-        list(leaders.map(lambda one: _whiten(one, workers.map), tiles))
+        list(leaders.map(lambda block: _whiten(block, workers.map), tiles))
 
 
 def _whiten(update: Tensor, each: Map) -> None:
     strips = update.split(BLOCK, dim=1)
-    length = math.hypot(*each(lambda one: float(one.double().norm()), strips))
+    length = math.hypot(*each(lambda strip: float(strip.double().norm()), strips))
     limits = torch.finfo(update.dtype)
     if not limits.tiny < length < limits.max:
         return

@@ -64,7 +64,8 @@ def _complete(
             return None
 
     for name in embeddings.keys() - state.tensors.keys():
-        (method, like), whole = embeddings[name], rows.get(name)
+        (method, like) = embeddings[name]
+        whole = rows.get(name)
         missing = len(like) - (0 if whole is None else len(whole))
         if missing and source() is not None:
             first = getattr(getattr(source(), method)(), name.rpartition(".")[2]).detach()[:missing]
@@ -72,7 +73,7 @@ def _complete(
         if whole is not None and digest_text(digest_of(whole)) == state.records[name].digest:
             tied = [
                 n
-                for n, one in state.records.items()
-                if (one.fate, one.same_as) == (Fate.TIED, name)
+                for n, record in state.records.items()
+                if (record.fate, record.same_as) == (Fate.TIED, name)
             ]
             state.tensors |= dict.fromkeys([name, *tied], whole)

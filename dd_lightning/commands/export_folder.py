@@ -35,16 +35,16 @@ def save_from_module(module: Any, state: TrainedState, out: Path, form: str, pre
         return
     files = ModelFiles(state.files)
     if files.folders:
-        own = {canonical_name(name): one for name, one in module.state_dict().items()}
+        own = {canonical_name(name): tensor for name, tensor in module.state_dict().items()}
         save_as_described(state, own, out, form, prefix)
         return
     models = find_pretrained(module)
     model = models[_choose(models, state, form, prefix)]
     model.save_pretrained(out)
     held = (getattr(module, name, None) for name in ("tokenizer", "processor"))
-    savers: list[Any] = [one for one in held if hasattr(one, "save_pretrained")]
-    for one in savers:
-        one.save_pretrained(out)
+    savers: list[Any] = [attribute for attribute in held if hasattr(attribute, "save_pretrained")]
+    for saver in savers:
+        saver.save_pretrained(out)
     if not savers:
         _write_files(files, state, describe(model), out)
 
@@ -60,9 +60,10 @@ def save_as_described(
     Raises:
         ValueError: the run has no such model, or it cannot be built.
     """
-    files, models = ModelFiles(state.files), state.described
+    files = ModelFiles(state.files)
+    models = state.described
     folders = files.folders
-    if form == "hf" and folders and all(one.startswith(prefix) for one in folders):
+    if form == "hf" and folders and all(folder.startswith(prefix) for folder in folders):
         outside = [name for name in state.required if not name.startswith(tuple(folders))]
         state.warn(outside, "trained, but left out, since the model does not save them")
     else:
@@ -71,7 +72,7 @@ def save_as_described(
     state.tensors |= learners
     for part, folder in folders.items():
         (out / folder).mkdir(parents=True, exist_ok=True)
-        rows = {n.removeprefix(part): one for n, one in files.rows.items() if n.startswith(part)}
+        rows = {n.removeprefix(part): row for n, row in files.rows.items() if n.startswith(part)}
         if part not in models:
             _save_layer(state.below(part), out / folder)
         elif models[part].get("adapters"):
@@ -101,7 +102,7 @@ def _save_layer(state: TrainedState, out: Path) -> None:
     """Save the weights of a layer of sentence-transformers, such as `Dense`."""
     from safetensors.torch import save_file
 
-    tensors = {name: one.clone() for name, one in state.alone().items()}
+    tensors = {name: tensor.clone() for name, tensor in state.alone().items()}
     save_file(tensors, out / "model.safetensors")
 
 
@@ -129,12 +130,14 @@ def _choose(prefixes: Collection[str], state: TrainedState, form: str, given: st
             "run; give --module your_package.YourModule if it holds one, or use --format "
             "safetensors, with --strip-prefix if the names begin with an attribute's."
         )
-    trained = [one for one in prefixes if any(name.startswith(one) for name in state.required)]
+    trained = [
+        prefix for prefix in prefixes if any(name.startswith(prefix) for name in state.required)
+    ]
     choices = [given] if given else trained or list(prefixes)
     if len(choices) != 1 or choices[0] not in prefixes:
         raise SettingError(
             f"--strip-prefix is {given!r}; allowed with --format hf, to say which model is meant: "
-            f"{' | '.join(repr(one) for one in sorted(prefixes))}."
+            f"{' | '.join(repr(prefix) for prefix in sorted(prefixes))}."
         )
     outside = [name for name in state.required if not name.startswith(choices[0])]
     state.warn(outside, f"trained, but left out, since they are not below {choices[0]!r}")

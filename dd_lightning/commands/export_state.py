@@ -42,28 +42,31 @@ class TrainedState:
     @classmethod
     def of(cls, theta: SyncerCheckpoint) -> TrainedState:
         """Read the state from a checkpoint of the syncer."""
-        tensors, records = theta.whole, theta.extra
+        tensors = theta.whole
+        records = theta.extra
         kinds = {
-            split_name(one["name"])[0]: one["kind"] for one in theta.state["layout"]["tensors"]
+            split_name(info["name"])[0]: info["kind"] for info in theta.state["layout"]["tensors"]
         }
         required = {name for name in tensors if kinds[name] != "buffer"}
-        for name, one in records.items():
-            is_averaged = one.fate == Fate.AVERAGED and one.why in ("", Why.CHANGES)
-            is_in_layout = is_averaged or one.fate in (Fate.MERGED, Fate.CONSTANT)
+        for name, record in records.items():
+            is_averaged = record.fate == Fate.AVERAGED and record.why in ("", Why.CHANGES)
+            is_in_layout = is_averaged or record.fate in (Fate.MERGED, Fate.CONSTANT)
             if is_in_layout and name in tensors:
-                if one.dtype.startswith("complex"):
+                if record.dtype.startswith("complex"):
                     tensors[name] = torch.view_as_complex(tensors[name])
-            elif one.fate not in (Fate.TIED, Fate.DESCRIBED):
+            elif record.fate not in (Fate.TIED, Fate.DESCRIBED):
                 required.discard(name)
                 tensors.pop(name, None)
-                if one.data is not None:
-                    tensors[name] = tensor_of(one)
-        for name, one in records.items():
-            if one.fate == Fate.TIED and one.same_as in tensors:
-                tensors[name] = tensors[one.same_as]
-                if one.why == Why.RENAMED:
-                    required.discard(one.same_as)
-        absent = {name for name, one in records.items() if one.fate in (Fate.GONE, Fate.DESCRIBED)}
+                if record.data is not None:
+                    tensors[name] = tensor_of(record)
+        for name, record in records.items():
+            if record.fate == Fate.TIED and record.same_as in tensors:
+                tensors[name] = tensors[record.same_as]
+                if record.why == Why.RENAMED:
+                    required.discard(record.same_as)
+        absent = {
+            name for name, record in records.items() if record.fate in (Fate.GONE, Fate.DESCRIBED)
+        }
         files = base64.b64decode(theta.state.get("core", {}).get("meaning", {}).get("files", ""))
         lacking = {*kinds, *records} - absent - tensors.keys()
         return cls(tensors, records, required, lacking, files=files)
@@ -72,9 +75,9 @@ class TrainedState:
     def described(self) -> dict[str, dict[str, Any]]:
         """The Hugging Face models in the learners' module, by the prefix of their tensors."""
         return {
-            one.same_as: json.loads(one.data)
-            for one in self.records.values()
-            if one.fate == Fate.DESCRIBED and one.data and one.name != IN_MODULE
+            record.same_as: json.loads(record.data)
+            for record in self.records.values()
+            if record.fate == Fate.DESCRIBED and record.data and record.name != IN_MODULE
         }
 
     def below(self, prefix: str) -> TrainedState:
@@ -86,7 +89,9 @@ class TrainedState:
         return TrainedState(
             {short: self.tensors[name] for short, name in inside(self.tensors).items()},
             {
-                short: replace(one := self.records[name], same_as=one.same_as.removeprefix(prefix))
+                short: replace(
+                    record := self.records[name], same_as=record.same_as.removeprefix(prefix)
+                )
                 for short, name in inside(self.records).items()
             },
             set(inside(self.required)),
@@ -99,14 +104,14 @@ class TrainedState:
         those that are missing."""
         self.warn(self.lacking, f"left out, since the run does not store them; {GIVE_LEARNER}")
         tensors = self._for(())
-        for name, one in self.records.items():
-            if one.sparse and name in tensors:
-                tensors[name] = tensors[name].to_sparse(layout=getattr(torch, one.sparse))
+        for name, stored in self.records.items():
+            if stored.sparse and name in tensors:
+                tensors[name] = tensors[name].to_sparse(layout=getattr(torch, stored.sparse))
         record = self.records.get(IN_MODULE)
         inside = json.loads(record.data) if record and record.data else ()
         return {
-            f"module.{name}" if name.partition(".")[0] in inside else name: one
-            for name, one in tensors.items()
+            f"module.{name}" if name.partition(".")[0] in inside else name: tensor
+            for name, tensor in tensors.items()
         }
 
     def into_checkpoint(self, state_dict: dict[str, Any], whose: str) -> dict[str, Tensor]:
@@ -156,7 +161,7 @@ class TrainedState:
         self, own: Mapping[str, Any], tensors: Mapping[str, Tensor], whose: str
     ) -> dict[str, Tensor]:
         placed = {
-            name: one for name, one in tensors.items() if name in own or name in self.required
+            name: tensor for name, tensor in tensors.items() if name in own or name in self.required
         }
         load_into(own, placed, whose)
         differing = [
@@ -170,23 +175,25 @@ class TrainedState:
             f"the learners had other values in these frozen tensors than {whose} has, so the "
             f"export is not the model that was trained; {GIVE_LEARNER}",
         )
-        return {name: one for name, one in tensors.items() if name not in placed}
+        return {name: tensor for name, tensor in tensors.items() if name not in placed}
 
     def _digest(self, name: str) -> str:
         """Return a constant tensor's digest, also under a tied name; "" for any other tensor."""
-        one = self.records.get(name)
-        if one is not None and one.fate == Fate.TIED:
-            one = self.records.get(one.same_as)
-        return one.digest if one is not None and one.fate == Fate.CONSTANT else ""
+        record = self.records.get(name)
+        if record is not None and record.fate == Fate.TIED:
+            record = self.records.get(record.same_as)
+        return record.digest if record is not None and record.fate == Fate.CONSTANT else ""
 
     def _for(self, names: Iterable[str]) -> dict[str, Tensor]:
         """Return the tensors, with each renamed one under one name: its old name if that is in
         `names`. A mask of `torch.nn.utils.prune` is then applied, as `prune.remove` does."""
-        tensors, has = dict(self.tensors), set(names)
-        for name, one in self.records.items():
-            if one.why != Why.RENAMED or name not in tensors:
+        tensors = dict(self.tensors)
+        has = set(names)
+        for name, record in self.records.items():
+            if record.why != Why.RENAMED or name not in tensors:
                 continue
-            old, mask = one.same_as, f"{one.same_as}_mask"
+            old = record.same_as
+            mask = f"{record.same_as}_mask"
             if name == f"{old}_orig" and name not in has and mask in tensors:
                 tensors[old] = tensors.pop(name) * tensors.pop(mask)
             else:

@@ -26,17 +26,17 @@ from dd_lightning.protocol.defaults import automatic
 from dd_lightning.protocol.learner_core import rebased
 from dd_lightning.records import format_bytes
 
-RDMA, STATUS = Path("/dev/infiniband"), Path("/proc/self/status")
+RDMA = Path("/dev/infiniband")
+STATUS = Path("/proc/self/status")
 LEAST_LOCKED_BYTES = 2**30  # containerd and systemd allow 8 MiB unless they are told otherwise
 CAP_IPC_LOCK = 14  # whoever has this capability is not bound by the limit
 SEEN_WITHIN_S = 3.0  # a file on a shared disk
 PARAMETERS = {"cpu": 1e7, "cuda": 1e9}  # of the model whose boundary is timed, unless it is given
-FRAGMENTS, TENSORS, COLUMNS = (
-    4,
-    8,
-    1024,
-)  # of its stand-in: in all, in each fragment, of each tensor
-BOUNDARIES, WARM_UP = 5, 2
+FRAGMENTS = 4  # of the stand-in model
+TENSORS = 8  # in each fragment
+COLUMNS = 1024  # of each tensor
+BOUNDARIES = 5
+WARM_UP = 2
 SMALL_WAIT = 0.02  # of a step
 
 
@@ -83,7 +83,8 @@ def check_id() -> str:
 
 def check_folder(folder: Path, leads: bool) -> str:
     """Check that every rank sees a file that rank 0 writes into the checkpoints' folder."""
-    name, problem = f".dd-lightning-doctor-{uuid.uuid4().hex}", ""
+    name = f".dd-lightning-doctor-{uuid.uuid4().hex}"
+    problem = ""
     try:
         if leads:
             (folder / name).touch()
@@ -151,10 +152,12 @@ def _stand_in(elements: float, device: torch.device) -> nn.Module:
 
 def _time_boundaries(values: ModelValues, device: torch.device) -> tuple[float, float]:
     """Return the median seconds until training can go on: of an overwrite, and of a rebase."""
-    names: Sequence[str] = [one.name for one in values.infos]
+    names: Sequence[str] = [info.name for info in values.infos]
     values.place([names[index::FRAGMENTS] for index in range(FRAGMENTS)])
     values.after_step()
-    merged, snapshot, seconds = values.read_whole(0), values.read(0), []
+    merged = values.read_whole(0)
+    snapshot = values.read(0)
+    seconds = []
     for rebases in [False] * BOUNDARIES + [True] * BOUNDARIES:
         came = values.staging.add(merged)
         if device.type != "cpu":

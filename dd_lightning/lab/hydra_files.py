@@ -52,7 +52,8 @@ def use_our_yaml_reader() -> None:
 
 def mask_hydra_records() -> None:
     """Mask the secrets in the copies of settings and command line that Hydra wrote for this job."""
-    hydra, files = HydraConfig.get(), []
+    hydra = HydraConfig.get()
+    files = []
     if hydra.mode == RunMode.MULTIRUN:
         files += list(Path(hydra.sweep.dir).glob("multirun.yaml"))
     if hydra.output_subdir is not None:

@@ -32,7 +32,8 @@ OLD_MARK = "learner.txt"  # of a folder, up to 0.5.0
 LAST = "last.ckpt"  # in a folder of checkpoints, its owner writes it without a mark
 MOST_RUNS = 16  # in a mark; an earlier run may be resumed after a new one was started by mistake
 MOST_NAMED = 4  # paths in a learner's first lines
-ASK_S, LOCK_S = 3.0, 10.0  # the longest waits for a syncer that may be gone, and for a mark
+ASK_S = 3.0  # the longest wait for a syncer that may be gone
+LOCK_S = 10.0  # the longest wait for a mark
 Runs = dict[str, list[str]]  # each run's learners, the owner first; "" is a run not known yet
 _thread = threading.local()  # learners can be threads
 
@@ -91,7 +92,9 @@ class Places:
 
     def joined(self, run: str) -> None:
         """Write the run's id into the marks that this learner has made before it joined."""
-        self._run, claimed, self._claimed = run, self._claimed, set()
+        self._run = run
+        claimed = self._claimed
+        self._claimed = set()
         for folder, name in claimed:
             with contextlib.suppress(OSError), _changing(folder, name) as runs:
                 used = runs.get("") or next(reversed(runs.values()), [])
@@ -106,7 +109,7 @@ class Places:
         if not self._claim(folder := _whole(path), ""):
             return self.folder(os.path.join(path, self._own))
         self._note(path)
-        if all(one.name.startswith((MARKS, "learner-")) for one in folder.glob("*")):
+        if all(entry.name.startswith((MARKS, "learner-")) for entry in folder.glob("*")):
             warnings.filterwarnings("ignore", f".* directory {re.escape(str(path))}/? exists and")
         return path
 
@@ -183,7 +186,7 @@ class Places:
 
         A folder's mark does not place a new file, since that may have only one writer.
         """
-        for folder, name in ((path.parent, path.name), *((one, "") for one in path.parents)):
+        for folder, name in ((path.parent, path.name), *((parent, "") for parent in path.parents)):
             runs = _read(folder, name)
             if not any(self._own in writers for writers in runs.values()):
                 continue
@@ -207,7 +210,9 @@ class Places:
             with _changing(folder, name) as runs:
                 writers = runs.pop(run := self._which(runs), [])
                 is_new = self._own not in writers
-                writers = runs[self._run or run] = writers + [self._own] * is_new
+                if is_new:
+                    writers = [*writers, self._own]
+                runs[self._run or run] = writers
                 if is_new and is_read:
                     self._pass_on(folder / name, is_first=len(writers) == 1)
         except OSError as error:
@@ -218,7 +223,7 @@ class Places:
             own = folder / self._own / name
             tell(f"{writers[0]} writes {folder / name}, so this learner uses {own}")
             if is_new:
-                self._earlier |= {one: one.lstat().st_mtime_ns for one in own.glob("*")}
+                self._earlier |= {entry: entry.lstat().st_mtime_ns for entry in own.glob("*")}
         return writers[0] == self._own
 
     def _pass_on(self, path: Path, is_first: bool) -> None:
@@ -277,7 +282,9 @@ def _read(folder: Path, name: str) -> Runs:
     if "\n" in text or not text:
         lines = (line.split("\t") for line in text.splitlines())
         return {run: writers for run, *writers in lines if writers}
-    others = [one.name for one in folder.glob("learner-*") if (one / name).exists()]
+    others = [
+        subfolder.name for subfolder in folder.glob("learner-*") if (subfolder / name).exists()
+    ]
     return {"": list(dict.fromkeys([f"learner-{folder_name(text)}", *others]))}  # as 0.5.0 wrote it
 
 

@@ -698,7 +698,8 @@ class Learner(Pacing):
         if self.has_finished and self.spare_steps > 0:
             if has_stepped and not self._idle_steps:
                 log.warning(IDLE)
-            self._idle_steps += has_stepped
+            if has_stepped:
+                self._idle_steps += 1
         elif self.has_finished:
             raise RuntimeError("training goes on after this learner has made its last upload.")
         elif has_stepped:

@@ -132,13 +132,13 @@ def check_codec(codec: object) -> None:
 def _patterns(given: str | Sequence[str]) -> tuple[str, ...]:
     parts = given.split(",") if isinstance(given, str) else given
     if not isinstance(parts, Sequence) or not all(
-        isinstance(one, str) and len(one) <= 200 for one in parts
+        isinstance(part, str) and len(part) <= 200 for part in parts
     ):
         raise SettingError(
             f"may_differ is {given!r:.100}; allowed: names of fields or patterns, as "
             '"config.rope_theta,tokenizer.*".'
         )
-    return tuple(one.strip() for one in parts if one.strip())
+    return tuple(part.strip() for part in parts if part.strip())
 
 
 def _no_syncer() -> NotARun:
@@ -163,7 +163,7 @@ def identify(
     address = syncer or os.environ.get("DD_SYNCER", "")
     if needs_syncer and not address:
         raise _no_syncer()
-    matches = [_ADDRESS.match(one) for one in address.split(",") if address]
+    matches = [_ADDRESS.match(part) for part in address.split(",") if address]
     if address and "://" not in address and Path(address).is_dir():
         address = str(Path(address).absolute())
     elif any(match is None or not 0 < int(match.group(2)) < 65536 for match in matches):

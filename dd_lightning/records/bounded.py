@@ -40,7 +40,10 @@ class Downsampled(list[Row]):
     """
 
     def __init__(self, most: int, rule: str, added: int = 0, stride: int = 1) -> None:
-        self.most, self.rule, self.added, self.stride = most, rule, added, stride
+        self.most = most
+        self.rule = rule
+        self.added = added
+        self.stride = stride
 
     def add(self, row: Row) -> None:
         """Take the next row."""

@@ -93,7 +93,9 @@ class Account:
 
     def label(self, dataset: str) -> None:
         """Name whose files these are, so that `add` does not take them for another site's."""
-        self.sources = [one | {"path": f"{one['path']} of {dataset}"} for one in self.sources]
+        self.sources = [
+            source | {"path": f"{source['path']} of {dataset}"} for source in self.sources
+        ]
         reasons = self.notes.get("left_out", {})
         self.notes["left_out"] = {f"{why}, {dataset}": entry for why, entry in reasons.items()}
 

@@ -47,15 +47,18 @@ class Follower(Generic[State]):
     """Holds a `state` and the position in `tape` up to which the caller has updated it."""
 
     def __init__(self, tape: Path, file: Path, state: State) -> None:
-        self.state, self.position = state, Position()
+        self.state = state
+        self.position = Position()
         self.saved_offset = 0
-        self._tape, self._file = tape, file
+        self._tape = tape
+        self._file = file
 
     def events(self) -> Iterator[Event]:
         """Yield the events that are new. Raises TapeError or OSError."""
         offset, number, *_ = self.position
         for line in read_lines(self._tape, offset):
-            offset, number = offset + len(line), number + 1
+            offset = offset + len(line)
+            number = number + 1
             event = parse_event(line, self._tape, number)
             self.position = Position(offset, number, len(line), zlib.crc32(line))
             yield without_secrets(event)  # tapes up to 0.3.0 were written unmasked
@@ -79,7 +82,8 @@ class Follower(Generic[State]):
                 position = Position(*numbers)
                 last = next(read_lines(self._tape, position.offset - position.last_length), b"")
                 if zlib.crc32(last) == position.last_crc:
-                    self.state, self.position = _from_json(state), position
+                    self.state = _from_json(state)
+                    self.position = position
                     self.saved_offset = position.offset
                     return True
         return False

@@ -41,7 +41,8 @@ class Incidents(Observer):
 
     def on_guard(self, event: Event) -> None:
         row = self._guard.setdefault(event["learner"], {"reloads": 0})
-        row["reloads"] += not event["kept_out"]
+        if not event["kept_out"]:
+            row["reloads"] += 1
         row["kept_out"] = event["kept_out"]
 
     def on_forgotten(self, event: Event) -> None:
@@ -67,10 +68,11 @@ class Incidents(Observer):
             initial: the validation loss of the first weights.
             evaluation: the newest one. It also sees what happened in the last steps.
         """
-        ruined, last = self._ruined, finite(evaluation["loss"])
+        ruined = self._ruined
+        last = finite(evaluation["loss"])
         if not ruined and initial is not None and evaluation.get("final"):
             said = "the model looks ruined: its validation loss"
-            is_same_data = all(one["key"] not in VALIDATION_DATA for one in self._changes)
+            is_same_data = all(change["key"] not in VALIDATION_DATA for change in self._changes)
             if last is None:
                 ruined = f"{said} is not finite"
             elif last > 2 * initial > 0 and is_same_data:
@@ -85,7 +87,8 @@ class Incidents(Observer):
         """Return a sentence that names earlier weights, if they were clearly better."""
         if last is None or not self._best:
             return ""
-        best, step = self._best["loss"], self._best["step"]
+        best = self._best["loss"]
+        step = self._best["step"]
         if last - best <= CLEARLY_WORSE * max(abs(best), (initial or best) - best):
             return ""
         where = f"checkpoint {self._best['file']}" if step is None else f"step {step} (not saved)"

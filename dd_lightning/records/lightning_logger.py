@@ -73,7 +73,9 @@ class LightningWriter:
         if key and "CSVLogger" not in (base.__name__ for base in kind.__mro__):
             for name in [name for name in RUN_ARGUMENTS if name in takes][:1]:
                 arguments[name] = int(key) if name == "version" and key.isdecimal() else key
-        self._logger, self._step, self._status = kind(**arguments), 0, "finished"
+        self._logger = kind(**arguments)
+        self._step = 0
+        self._status = "finished"
         if key is None:
             self._logger.log_hyperparams(hparams_of(info.config))
         self.key = "" if (version := self._logger.version) is None else str(version)

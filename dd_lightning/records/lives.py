@@ -73,7 +73,9 @@ class Life:
     @property
     def stepped(self) -> list[Incarnation]:
         """The processes that finished a step, in order."""
-        return [one for one in self.incarnations.values() if one.first_step_s is not None]
+        return [
+            process for process in self.incarnations.values() if process.first_step_s is not None
+        ]
 
     @property
     def steps(self) -> int:
@@ -88,12 +90,14 @@ class Life:
     @property
     def odometer(self) -> int:
         """Tokens processed, repeated ones included."""
-        return sum(one.odometer for one in (self.earlier, *self.incarnations.values()))
+        return sum(process.odometer for process in (self.earlier, *self.incarnations.values()))
 
     @property
     def seconds_stepping(self) -> float:
         """Time spent in inner steps."""
-        return sum(one.seconds_stepping for one in (self.earlier, *self.incarnations.values()))
+        return sum(
+            process.seconds_stepping for process in (self.earlier, *self.incarnations.values())
+        )
 
     def allocated_s(self, start_s: float, end_s: float, pauses: Iterable[Interval] = ()) -> float:
         """Return the time in which it could have made steps, as `Times.allocated` defines it."""
@@ -130,7 +134,7 @@ class Lives(Observer):
 
     def trained(self) -> list[Interval]:
         """Return the disjoint intervals in which at least one learner was training, in order."""
-        kept = [one.interval for life in self.learners.values() for one in life.stepped]
+        kept = [process.interval for life in self.learners.values() for process in life.stepped]
         return _union([*self._trained, *kept])
 
     def pauses(self) -> list[Interval]:
@@ -152,12 +156,12 @@ class Lives(Observer):
         life.planned = bool(event.get("planned", life.planned))
         life.strategy = event.get("strategy", life.strategy)
         life.ranks = event.get("ranks", life.ranks)
-        one = self._process(event)
-        if one.first_step_s is None:
+        process = self._process(event)
+        if process.first_step_s is None:
             # A cut (`former`) and a data-parallel run (no `step`) go back as a whole.
-            one.uncounted = life.newest.uncounted
+            process.uncounted = life.newest.uncounted
             if "step" in event and not event.get("former"):
-                one.uncounted += max(0, life.newest.last_step - event["step"])
+                process.uncounted += max(0, life.newest.last_step - event["step"])
         if event.get("former") in life.incarnations:
             # restored from a cut: the new process carries the count of the former one on
             life.incarnations[event["former"]].odometer = 0
@@ -173,7 +177,7 @@ class Lives(Observer):
         total.seconds_stepping += life.seconds_stepping
         total.planned += life.planned
         if life.planned and (trained := self.trained()):
-            last_sign_s = max(one.last_sign_s for one in life.incarnations.values())
+            last_sign_s = max(process.last_sign_s for process in life.incarnations.values())
             total.planned_stepping_s += life.seconds_stepping
             total.planned_allocated_s += life.allocated_s(trained[0][0], last_sign_s, self.pauses())
         self._sum_old_processes(life, keep=0)
@@ -182,30 +186,33 @@ class Lives(Observer):
     def _sum_old_processes(self, life: Life, keep: int) -> None:
         drop_oldest(life.names, keep)
         drop_oldest(life.wire, keep)
-        for one in drop_oldest(life.incarnations, keep):
-            life.earlier.odometer += one.odometer
-            life.earlier.seconds_stepping += one.seconds_stepping
-            if one.first_step_s is not None:
-                life.earlier.last_step, life.earlier.uncounted = one.last_step, one.uncounted
-                life.earlier_alive_s += max(0.0, one.last_sign_s - one.first_step_s)
-                self._trained = _union([*self._trained, one.interval])
+        for process in drop_oldest(life.incarnations, keep):
+            life.earlier.odometer += process.odometer
+            life.earlier.seconds_stepping += process.seconds_stepping
+            if process.first_step_s is not None:
+                life.earlier.last_step = process.last_step
+                life.earlier.uncounted = process.uncounted
+                life.earlier_alive_s += max(0.0, process.last_sign_s - process.first_step_s)
+                self._trained = _union([*self._trained, process.interval])
 
     def on_state(self, event: Event) -> None:
-        one = self._process(event)
-        if event["state"] == "training" and one.first_step_s is None:
+        process = self._process(event)
+        if event["state"] == "training" and process.first_step_s is None:
             began_s = finite(event.get("first_step_started_s"))
-            one.first_step_s = event["t_s"] if began_s is None else began_s
-            one.last_step_s = event["t_s"]
+            process.first_step_s = event["t_s"] if began_s is None else began_s
+            process.last_step_s = event["t_s"]
         if event["state"] == "finishing":
-            one.finished = True
+            process.finished = True
         if event["state"] not in ("lost", "paused"):  # the syncer may have set these by itself
             self._made_steps(event, event["t_s"])
 
     def on_learner_stats(self, event: Event) -> None:
         life = self.learners[event["learner"]]
         reported_s = finite(event.get("last_report_s"))
-        one = self._made_steps(event, event["t_s"] if reported_s is None else reported_s)
-        one.seconds_stepping = max(one.seconds_stepping, event.get("seconds_stepping") or 0.0)
+        process = self._made_steps(event, event["t_s"] if reported_s is None else reported_s)
+        process.seconds_stepping = max(
+            process.seconds_stepping, event.get("seconds_stepping") or 0.0
+        )
         unreported = event.get("steps_unreported_max", 0)
         life.steps_unreported_max = max(life.steps_unreported_max, unreported)
         for name in MEASURED:
@@ -225,32 +232,35 @@ class Lives(Observer):
     on_apply = on_learner_checkpoint = on_contribution
 
     def on_leave(self, event: Event) -> None:
-        one = self._heard(event, event["t_s"])
-        one.finished = one.finished or event["cause"] == "finished"
+        process = self._heard(event, event["t_s"])
+        process.finished = process.finished or event["cause"] == "finished"
 
     def _process(self, event: Event) -> Incarnation:
         """The process that an event is about."""
-        life, connection = self.learners[event["learner"]], (self._epoch, event["generation"])
+        life = self.learners[event["learner"]]
+        connection = (self._epoch, event["generation"])
         # members of a data-parallel run have no names: each process is a generation
         name = event.get("incarnation") or life.names.get(connection) or str(connection)
         life.names[connection] = name
         return life.incarnations.get(name) or life.incarnations.setdefault(name, Incarnation())
 
     def _heard(self, event: Event, at_s: float) -> Incarnation:
-        one = self._process(event)
-        one.last_sign_s = max(one.last_sign_s, at_s)
-        one.odometer = max(one.odometer, event.get("odometer") or 0)
-        return one
+        process = self._process(event)
+        process.last_sign_s = max(process.last_sign_s, at_s)
+        process.odometer = max(process.odometer, event.get("odometer") or 0)
+        return process
 
     def _made_steps(self, event: Event, at_s: float) -> Incarnation:
         """The learner has said at `at_s` how many steps it had done."""
-        one, step = self._heard(event, at_s), event.get("step")
-        if step is not None and one.last_step_s is not None:
-            if step > one.last_step:
-                one.last_step, one.last_step_s = step, at_s
-            elif step == one.last_step:
-                one.last_step_s = min(one.last_step_s, at_s)
-        return one
+        process = self._heard(event, at_s)
+        step = event.get("step")
+        if step is not None and process.last_step_s is not None:
+            if step > process.last_step:
+                process.last_step = step
+                process.last_step_s = at_s
+            elif step == process.last_step:
+                process.last_step_s = min(process.last_step_s, at_s)
+        return process
 
 
 class Times(NamedTuple):
@@ -268,11 +278,15 @@ class Times(NamedTuple):
 
 def times(lives: Lives, planned: int | None) -> Times:
     """The times of a run that was planned with so many learners; None: with those that came."""
-    trained, gone = lives.trained(), lives.forgotten
+    trained = lives.trained()
+    gone = lives.forgotten
     start, end = (trained[0][0], trained[-1][1]) if trained else (0.0, 0.0)
     alive = {
         name: life.earlier_alive_s
-        + sum(max(0.0, min(one.last_sign_s, end) - one.interval[0]) for one in life.stepped)
+        + sum(
+            max(0.0, min(process.last_sign_s, end) - process.interval[0])
+            for process in life.stepped
+        )
         for name, life in lives.learners.items()
     }
     counted = [life for life in lives.learners.values() if life.planned]

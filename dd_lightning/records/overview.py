@@ -48,9 +48,11 @@ PACE_SAMPLES = 240
 
 def share_done(status: Status) -> float | None:
     """Return the part of the run that is done, from 0 to 1; None if its length is unknown."""
-    done, whole = status.get("progress"), status.get("max_steps")
+    done = status.get("progress")
+    whole = status.get("max_steps")
     if status.get("budget_tokens"):
-        done, whole = status.get("tokens_merged"), status["budget_tokens"]
+        done = status.get("tokens_merged")
+        whole = status["budget_tokens"]
     return min(1.0, (done or 0) / whole) if whole else None
 
 
@@ -66,7 +68,8 @@ class TimeLeft:
 
     def add_to(self, status: Status, now_s: float) -> dict[str, Any]:
         """Return the status with `left_s`, which is None until the run was seen to advance."""
-        done, seen = share_done(status) or 0.0, self._seen
+        done = share_done(status) or 0.0
+        seen = self._seen
         if self._at_start is None and "progress" in status:
             self._at_start = done
         if seen and done < seen[-1][1]:  # a rollback
@@ -81,7 +84,7 @@ class TimeLeft:
 
 def overview(status: Status) -> RenderableType:
     """Return a progress bar, the losses, a short line for each learner, and present problems."""
-    learners = {name: _row(one) for name, one in all_learners(status).items()}
+    learners = {name: _row(learner) for name, learner in all_learners(status).items()}
     names = sorted(learners, key=lambda name: name.zfill(9) if name.isdecimal() else name)
     if len(names) > MOST_LEARNERS:
         absent = [name for name in names if learners[name].get("state") not in CONNECTED]
@@ -92,17 +95,19 @@ def overview(status: Status) -> RenderableType:
     if metric := status.get("task_metric"):
         lines.append(Text(metric))
     if learners:
-        site = {"site": "{site}"} if any(one.get("site") for one in learners.values()) else {}
-        link = {"link": "{link}"} if any(one["link"] for one in learners.values()) else {}
+        site = (
+            {"site": "{site}"} if any(learner.get("site") for learner in learners.values()) else {}
+        )
+        link = {"link": "{link}"} if any(learner["link"] for learner in learners.values()) else {}
         shown = {name: learners[name] for name in names[:MOST_LEARNERS]}
         lines.append(LearnerTable(site | COLUMNS | link, {"learners": shown}))
         lines += [Text(line) for name, row in shown.items() if (line := _absence(name, row))]
     if len(names) > MOST_LEARNERS:
         lines.append(Text(f"{len(names) - MOST_LEARNERS} more learners: --details shows them"))
     errors = [
-        f"learner {name}: {one['last_error']}"
-        for name, one in learners.items()
-        if one.get("last_error") and one.get("state") == "lost"
+        f"learner {name}: {learner['last_error']}"
+        for name, learner in learners.items()
+        if learner.get("last_error") and learner.get("state") == "lost"
     ]
     lines += [Text(text, style="red") for text in said_once(errors)[:MOST_ERRORS]]
     return Group(*lines, *causes(status))
@@ -148,7 +153,8 @@ def link_in_words(link: Status) -> str:
     """
     words = []
     for way, arrow in (("up", "↑"), ("down", "↓")):
-        bits, share = link.get(f"{way}_bits") or FULL_BITS, link.get(f"{way}_share") or 1.0
+        bits = link.get(f"{way}_bits") or FULL_BITS
+        share = link.get(f"{way}_share") or 1.0
         if bits < FULL_BITS or share < 1:
             words += [f"{arrow}{bits} bit", *([f"{share:.0%}"] if share < 1 else [])]
     return " ".join(words)
@@ -157,7 +163,8 @@ def link_in_words(link: Status) -> str:
 def _bar(status: Status) -> RenderableType:
     if (done := share_done(status)) is None:
         return Text(", ".join(filter(None, (_position(status), _outlook(status)))), style="bold")
-    before, after = _position(status), f"{done:4.0%}  {_outlook(status):<19}"
+    before = _position(status)
+    after = f"{done:4.0%}  {_outlook(status):<19}"
     bar = ProgressBar(1.0, done, width=max(10, WIDTH - len(before) - len(after) - 2))
     line = Table.grid(padding=(0, 1))
     line.add_row(Text(before, style="bold"), bar, Text(after))
@@ -188,7 +195,7 @@ def _outlook(status: Status) -> str:
 def _left_by_speed(status: Status) -> float | None:
     """Estimate the time left from a single status, as if nobody were to wait or pause."""
     if budget := status.get("budget_tokens"):
-        rate = sum(one.get("tokens_per_s") or 0 for one in _training(status))
+        rate = sum(learner.get("tokens_per_s") or 0 for learner in _training(status))
         return (budget - status["tokens_merged"]) / rate if rate else None
     if status.get("max_steps") and status.get("step_s") and _training(status):
         step_s = status["step_s"] / status.get("step_worth", 1.0)
@@ -198,11 +205,13 @@ def _left_by_speed(status: Status) -> float | None:
 
 def _training(status: Status) -> list[Status]:
     learners = (status.get("learners") or {}).values()
-    return [one for one in learners if one and one.get("state") == "training"]
+    return [learner for learner in learners if learner and learner.get("state") == "training"]
 
 
 def _losses(status: Status) -> list[str]:
-    own = [loss for one in _training(status) if (loss := finite(one.get("loss"))) is not None]
+    own = [
+        loss for learner in _training(status) if (loss := finite(learner.get("loss"))) is not None
+    ]
     found = {
         "training loss {:.3f}": fmean(own) if own else status.get("loss"),
         "{:,.0f} tokens merged": status.get("tokens_merged"),

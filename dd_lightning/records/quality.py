@@ -102,8 +102,10 @@ def metric_line(evaluations: Sequence[Mapping[str, Any]]) -> str:
     The result is empty if these rows of the evaluator have no such metric.
     """
     name = own_metric(evaluations[-1].get("metrics") or ()) if evaluations else None
-    rows = sorted(evaluations, key=lambda one: not one.get("initial"))  # it may be made late
-    found = (finite((one.get("metrics") or {}).get(name)) for one in rows)
+    rows = sorted(
+        evaluations, key=lambda evaluation: not evaluation.get("initial")
+    )  # it may be made late
+    found = (finite((row.get("metrics") or {}).get(name)) for row in rows)
     values = [value for value in found if value is not None]
     if name is None or not values:
         return ""
@@ -112,7 +114,8 @@ def metric_line(evaluations: Sequence[Mapping[str, Any]]) -> str:
     if (count := min(len(values), MOST_BARS)) == 1:
         return line + swapped
     shown = [values[index * (len(values) - 1) // (count - 1)] for index in range(count)]
-    low, span = min(shown), max(shown) - min(shown) or 1.0
+    low = min(shown)
+    span = max(shown) - min(shown) or 1.0
     curve = "".join(BARS[round((value - low) / span * (len(BARS) - 1))] for value in shown)
     return f"{line} {curve} (at first {metric_text(name, values[0])}){swapped}"
 
@@ -120,9 +123,9 @@ def metric_line(evaluations: Sequence[Mapping[str, Any]]) -> str:
 def example_lines(evaluation: Mapping[str, Any]) -> list[str]:
     """Return a line for each caption that an evaluation has generated, beside the true one."""
     return [
-        f"wrote {_cut(one['generated'])!r} for {_cut(one['expected'])!r}"
-        + (f" after {_cut(' '.join(one['prompt'].split()))!r}" if one.get("prompt") else "")
-        for one in evaluation.get(EXAMPLES) or ()
+        f"wrote {_cut(example['generated'])!r} for {_cut(example['expected'])!r}"
+        + (f" after {_cut(' '.join(example['prompt'].split()))!r}" if example.get("prompt") else "")
+        for example in evaluation.get(EXAMPLES) or ()
     ]
 
 

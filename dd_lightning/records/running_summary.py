@@ -27,7 +27,8 @@ from dd_lightning.records.tape_parts import TapeError
 log = logging.getLogger(__name__)
 STATE = "syncer/summary_state.json"
 EVERY_S = 30.0  # between two looks at the tape
-BATCH_EVENTS, PAUSE_S = 200, 0.005  # after so many events the other threads get the interpreter
+BATCH_EVENTS = 200  # After so many events, the other threads get the interpreter.
+PAUSE_S = 0.005
 MOST_UNSAVED_EVENTS = 1_000_000  # while a long tape is read for the first time
 STOP_S = 5.0  # for the thread to save its state; a disk that hangs must not hold up a stop
 
@@ -82,7 +83,9 @@ class RunningSummary:
         tape: TapeWriter | None = None,
         check: Callable[[], None] = lambda: None,
     ) -> None:
-        self._run_dir, self._tape, self._check = run_dir, tape, check
+        self._run_dir = run_dir
+        self._tape = tape
+        self._check = check
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._follow, name="syncer-summary", daemon=True)
         self._thread.start()
@@ -98,7 +101,8 @@ class RunningSummary:
         return read_results(self._run_dir).reader.summary()
 
     def _follow(self) -> None:
-        follower, has_warned = saved_record(self._run_dir), False
+        follower = saved_record(self._run_dir)
+        has_warned = False
         while not self._stopped.is_set():
             try:
                 self._catch_up(follower)

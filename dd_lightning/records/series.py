@@ -179,12 +179,15 @@ class Series(Observer):
         self.timeline.close(self._stopped_s)
 
     def on_evaluation(self, event: Event) -> None:
-        loss, at_s = finite(event["loss"]), finite(event.get("checkpoint_t_s"))
+        loss = finite(event["loss"])
+        at_s = finite(event.get("checkpoint_t_s"))
         if loss is None or at_s is None:
             return
         tokens = 0.0 if event.get("initial") else finite(event.get("tokens_merged"))
         if event.get("final"):  # the last checkpoint may have been evaluated before
-            self.evaluated = [one for one in self.evaluated if one.at_s != at_s]
+            self.evaluated = [
+                evaluation for evaluation in self.evaluated if evaluation.at_s != at_s
+            ]
         self.evaluated_steps[at_s] = self.run_steps.of(event)
         metrics = event.get("metrics") or {}
         self.metric = self.metric or own_metric(metrics)
@@ -195,7 +198,7 @@ class Series(Observer):
                 self.set_losses.setdefault(name, {})[at_s] = own
         if event.get(EXAMPLES) and not (self.examples and event.get("initial")):
             self.examples = event[EXAMPLES]
-        index = bisect_right(self.evaluated, at_s, key=lambda one: one.at_s)
+        index = bisect_right(self.evaluated, at_s, key=lambda evaluation: evaluation.at_s)
         self.evaluated.insert(index, Evaluated(at_s, tokens, loss))
 
     def on_round_open(self, event: Event) -> None:

@@ -16,7 +16,9 @@ from dd_lightning.records.data_account import ACCOUNT, Account
 
 REPORT = "report"  # `Query.what`
 STATES = "site-*.json"  # a rank's newest report, without accounts and warnings
-MOST_CHARACTERS, MOST_WARNINGS, MOST_FILES = 1000, 32, 8192  # the last two: of one site
+MOST_CHARACTERS = 1000
+MOST_WARNINGS = 32  # of one site
+MOST_FILES = 8192  # of one site
 CHANGES = "sites/{}.changes.json"  # the settings that the answer brings to a site
 UNREACHED = "sites/{}.unreachable"  # why the launcher's SSH does not reach a site, while that lasts
 Line = Annotated[str, Meta(max_length=MOST_CHARACTERS)]
@@ -67,7 +69,10 @@ class SiteReports:
         self._note = note
         self._explain = explain
         self._noted: dict[str, set[str]] = defaultdict(set)
-        self._run, self._warn, self._known, self._set_problem = run, warn, known, set_problem
+        self._run = run
+        self._warn = warn
+        self._known = known
+        self._set_problem = set_problem
         self._warned: dict[str, set[str]] = defaultdict(set)
         self._files: dict[str, set[str]] = defaultdict(set)
         self._listings: dict[str, tuple[str, list[tuple[int, int]]]] = {}
@@ -83,7 +88,7 @@ class SiteReports:
         if len(self._files[site] | accounts.keys()) > MOST_FILES:
             raise ValueError(f"a site may send {MOST_FILES} data accounts")
         self._files[site] |= accounts.keys()
-        remarks = {one.partition(": ")[2] for one in self._known() if one.startswith("learner ")}
+        remarks = {key.partition(": ")[2] for key in self._known() if key.startswith("learner ")}
         repeated = {*report.logged, report.reason} if report.state else set(report.logged)
         for text in report.warnings:
             if text not in remarks | repeated:
@@ -112,8 +117,8 @@ class SiteReports:
 
     def _compare(self, site: str, dataset: str, account: Account) -> None:
         """Warn where number and size of two sites' files contradict their `dataset`."""
-        sources = [one for one in account.sources if one["role"] == "train"]
-        listing = [(one["files"], one["bytes"]) for one in sources]
+        sources = [source for source in account.sources if source["role"] == "train"]
+        listing = [(source["files"], source["bytes"]) for source in sources]
         if not listing or self._listings.get(site) == (dataset, listing):
             return
         self._listings[site] = (dataset, listing)
@@ -144,7 +149,7 @@ def final_report(run: Path, site: str) -> SiteReport | None:
     """Return the last report of a site that has ended: a failure, or else that of rank 0."""
     files = (run / "learners" / site).glob(STATES)
     reports = (msgspec.json.decode(file.read_bytes(), type=SiteReport) for file in files)
-    ended = {one.rank: one for one in reports if one.exit_code is not None}
+    ended = {report.rank: report for report in reports if report.exit_code is not None}
     first = ended.get(0)
     return first if first and (first.exit_code or ended.keys() >= {*range(first.ranks)}) else None
 
@@ -161,4 +166,4 @@ def _checked(values: Mapping[str, Any]) -> Account:
 
 
 def _printable(text: str) -> str:
-    return "".join(one if one.isprintable() else " " for one in text)
+    return "".join(character if character.isprintable() else " " for character in text)

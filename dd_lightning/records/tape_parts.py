@@ -63,7 +63,8 @@ def uncompressed(tape: Path) -> range:
     """Return the offsets of the whole lines in `tape.jsonl`. Its `stop` is the tape's end."""
     try:
         with open(tape, "rb") as file:
-            header, end = read_header(file), file.seek(0, os.SEEK_END)
+            header = read_header(file)
+            end = file.seek(0, os.SEEK_END)
             while end:
                 begin = file.seek(max(0, end - 4096))
                 if (end := begin + file.read(end - begin).rfind(b"\n") + 1) > begin:
@@ -85,7 +86,9 @@ def offset_of(part: str | Path) -> int:
 
 def list_parts(tape: Path, before: int) -> dict[int, Path]:
     """Return the parts that begin before an offset, by their offsets and in order."""
-    paths = sorted(one for one in parts_folder(tape).glob("*") if re.fullmatch(PART_NAME, one.name))
+    paths = sorted(
+        path for path in parts_folder(tape).glob("*") if re.fullmatch(PART_NAME, path.name)
+    )
     return {offset_of(path): path for path in paths if offset_of(path) < before}
 
 
@@ -127,7 +130,7 @@ def read_lines(tape: Path, offset: int = 0) -> Iterator[bytes]:
 
 def _read_parts(tape: Path, offset: int, end: int) -> Iterator[bytes]:
     parts = list_parts(tape, end)
-    begin = max((one for one in parts if one <= offset), default=0)
+    begin = max((start for start in parts if start <= offset), default=0)
     while begin != end:
         if (path := parts.pop(begin, None)) is None:
             raise TapeError(

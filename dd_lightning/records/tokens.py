@@ -15,7 +15,8 @@ from dd_lightning.records.tape import Event, Observer
 Round = tuple[int, int]  # epoch of the syncer, number of the round
 TOKEN_KINDS = ("processed", "merged", "lost", "pending")
 Ledger = list[dict[str, int]]  # for each fragment the number of tokens of each kind
-MOST_MERGES, MOST_CUTS = 1000, 8  # that are kept to be undone, unless `keeps_merges`
+MOST_MERGES = 1000  # that are kept to be undone, unless `keeps_merges`
+MOST_CUTS = 8  # likewise
 
 
 @savable
@@ -70,10 +71,14 @@ class Tokens(Observer):
         if "ledgers" in event:
             self._restore(event["ledgers"], event.get("forgotten") or [])
         else:
-            self._undo_merges({index: one[1] for index, one in enumerate(event["versions"])})
+            self._undo_merges(
+                {index: version[1] for index, version in enumerate(event["versions"])}
+            )
 
     def _restore(self, ledgers: dict[str, Ledger], forgotten: Ledger) -> None:
-        self._restored, self._forgotten, self.is_exact = dict(ledgers), forgotten, True
+        self._restored = dict(ledgers)
+        self._forgotten = forgotten
+        self.is_exact = True
         self._merges.clear()
         for kind, counts in (("merged", self._merged), ("lost", self._lost)):
             counts.clear()
@@ -86,7 +91,8 @@ class Tokens(Observer):
         """Subtract the merges after those numbers, which are by fragment."""
         if any(number > kept.get(fragment, -1) for fragment, number in self._dropped.items()):
             self.is_exact = False
-        merges, self._merges = self._merges, []
+        merges = self._merges
+        self._merges = []
         for fragment, number, accepted in merges:
             if number <= kept.get(fragment, -1):
                 self._merges.append((fragment, number, accepted))
@@ -155,8 +161,9 @@ class Tokens(Observer):
         """The learner's account; `processed` tokens are what it said itself."""
         if learner in self._final:
             return self._final[learner]
-        merges, losses = self._merged.get(learner, Counter()), self._lost.get(learner, Counter())
-        settled = [(merges[one], losses[one]) for one in range(len(self.elements))]
+        merges = self._merged.get(learner, Counter())
+        losses = self._lost.get(learner, Counter())
+        settled = [(merges[fragment], losses[fragment]) for fragment in range(len(self.elements))]
         processed = max([processed, *(sum(pair) for pair in settled)])
         return [
             {"processed": processed, "merged": m, "lost": lost, "pending": processed - m - lost}

@@ -34,8 +34,13 @@ HTTP_ADVICE = {
     "407": f". {LOGIN}",
 }
 # RFC 1928, and RFC 1929 for passwords
-SOCKS5, NO_LOGIN, PASSWORD, CONNECT = 5, 0, 2, 1
-IPV4, NAME, IPV6 = 1, 3, 4
+SOCKS5 = 5
+NO_LOGIN = 0
+PASSWORD = 2
+CONNECT = 1
+IPV4 = 1
+NAME = 3
+IPV6 = 4
 NOT_ALLOWED = 2
 SOCKS_ERRORS = {
     3: "network unreachable",
@@ -77,7 +82,8 @@ class Proxy:
         """Open a connection to `target` through the proxy. Raises ProxyError."""
         if self in _refused_logins:
             raise ProxyRefused(_refused_logins[self])
-        deadline, failure = time.monotonic() + timeout_s, "cannot be reached"
+        deadline = time.monotonic() + timeout_s
+        failure = "cannot be reached"
         try:
             with contextlib.ExitStack() as close:
                 where = (self.address.host, self.address.port)

@@ -30,7 +30,8 @@ def limit_buffers(local: socket.socket) -> None:
 
 async def until_readable(connection: socket.socket) -> None:
     """Wait for bytes, or for the end of the connection."""
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
     loop.add_reader(connection.fileno(), ready.set)
     try:
         await ready.wait()
@@ -82,12 +83,14 @@ class Relay:
         if self._pumps:
             await asyncio.wait(self._pumps, timeout=linger_s)
 
-    async def join(self, one: socket.socket, other: socket.socket) -> None:
+    async def join(self, first: socket.socket, other: socket.socket) -> None:
         """Carry bytes both ways until the connections end. The caller closes them."""
-        for end in (one, other):
+        for end in (first, other):
             end.setblocking(False)
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        pumps = {asyncio.create_task(self._pump(*ends)) for ends in ((one, other), (other, one))}
+        pumps = {
+            asyncio.create_task(self._pump(*ends)) for ends in ((first, other), (other, first))
+        }
         self._pumps |= pumps
         try:
             await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)

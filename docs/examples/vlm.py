@@ -19,7 +19,8 @@ Batch = dict[str, torch.Tensor]
 
 def load_samples() -> list[Batch]:
     """Return two questions about each image. Only the last token, the answer, has a loss."""
-    digits, samples = load_digits(), []
+    digits = load_digits()
+    samples = []
     for image, digit in zip(digits.images, digits.target, strict=True):
         pixels = torch.tensor(image / 8 - 1, dtype=torch.float32).unsqueeze(0)
         parity = "odd" if digit % 2 else "even"
@@ -54,7 +55,8 @@ class Model(pl.LightningModule):
 
 if __name__ == "__main__":
     torch.manual_seed(0)  # all learners draw the same first weights
-    samples, model = load_samples(), Model()
+    samples = load_samples()
+    model = Model()
     strategy = DecoupledDiLoCoStrategy(data="shard")
     trainer = pl.Trainer(strategy=strategy, devices=1, max_steps=400)
     trainer.fit(model, DataLoader(samples[:-HELD_OUT], batch_size=32, shuffle=True))

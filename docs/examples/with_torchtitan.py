@@ -23,7 +23,8 @@ class SiteLoader(GrainDataLoader):
         # Streams are dealt in turn, and other data in blocks. These numbers give a site the same
         # part, however many ranks it has.
         slot = dd_lightning.data_slot()
-        in_turn, in_blocks = dp_rank * slot.count + slot.index, slot.index * dp_world_size + dp_rank
+        in_turn = dp_rank * slot.count + slot.index
+        in_blocks = slot.index * dp_world_size + dp_rank
         rank = in_turn if "StreamingSource" in repr(config.dataset) else in_blocks
         super().__init__(config, dp_world_size=slot.count * dp_world_size, dp_rank=rank, **rest)
 
@@ -70,7 +71,7 @@ class LearnerTrainer(Trainer):
 
     def __init__(self, config):
         given = config.dataloader
-        values = {one.name: getattr(given, one.name) for one in fields(given)}
+        values = {field.name: getattr(given, field.name) for field in fields(given)}
         config.dataloader = SiteLoader.Config(**values)
         super().__init__(config)
 

@@ -130,16 +130,16 @@ def main() -> None:
         with syncer() as (address, folder):
             other = run.plain if arguments.control else partial(run.learner, address, folder)
             first, second = in_turns([run.plain, other], WARM_UP_TURNS)
-        plain_s = sum(one.seconds for one in first)
+        plain_s = sum(turn.seconds for turn in first)
         rates.append(
             {
-                "rate": plain_s / sum(one.seconds for one in second),
-                "cpu_rate": sum(one.cpu_s for one in first) / sum(one.cpu_s for one in second),
+                "rate": plain_s / sum(turn.seconds for turn in second),
+                "cpu_rate": sum(turn.cpu_s for turn in first) / sum(turn.cpu_s for turn in second),
                 "plain_step_s": plain_s / (len(first) * turn),
             }
         )
         print(json.dumps(rates[-1]), flush=True)
-    medians = {name: statistics.median(one[name] for one in rates) for name in rates[0]}
+    medians = {name: statistics.median(rate[name] for rate in rates) for name in rates[0]}
     print(json.dumps({"median": medians, "aim": AIM}))
 
 

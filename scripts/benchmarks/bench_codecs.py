@@ -12,7 +12,8 @@ import torch
 
 from dd_lightning.algorithm import CODECS, Difference, pieces
 
-ELEMENTS, REPEATS = 1 << 24, 15
+ELEMENTS = 1 << 24
+REPEATS = 15
 
 
 def main() -> None:

@@ -42,7 +42,9 @@ from dd_lightning.tasks.streaming import CaptionStreamDataModule, TextStreamData
 from dd_lightning.tasks.streaming.stream import LANES, Mixing, Position, RecordStream
 from dd_lightning.tasks.text import TextData
 
-LENGTH, SEQUENCES, IMAGES = 1024, 8, 32  # of a batch
+LENGTH = 1024  # of a sequence
+SEQUENCES = 8  # in a batch
+IMAGES = 32  # in a batch
 DOCUMENT_BYTES = 4000  # about FineWeb's mean
 PRELOADED = [
     *("pyarrow.parquet", "tokenizers", "webdataset", "torchvision.transforms.v2"),
@@ -54,7 +56,8 @@ class Model:
     """What the DataModules ask of a LightningModule; captions cost nothing here."""
 
     def __init__(self, tokenizer: Path) -> None:
-        self.tokenizer, self.folder = Tokenizer.from_file(str(tokenizer)), tokenizer.parent
+        self.tokenizer = Tokenizer.from_file(str(tokenizer))
+        self.folder = tokenizer.parent
 
     def image_transform(self, train: bool) -> Callable[[Any], torch.Tensor]:
         steps = [v2.RandomResizedCrop(224), v2.ToImage(), v2.ToDtype(torch.float32, scale=True)]
@@ -89,7 +92,8 @@ def write_text(path: Path, texts: list[str], megabytes: int) -> Path:
 
 def jpegs(count: int, size: tuple[int, int] = (256, 256), kinds: int = 50) -> Iterator[bytes]:
     """Blurred noise, about 0.2 bytes a pixel as in photos. No two have the same bytes."""
-    draw, images = np.random.default_rng(0), []
+    draw = np.random.default_rng(0)
+    images = []
     for _ in range(kinds):
         noise = draw.integers(0, 256, (size[1] // 8, size[0] // 8, 3), dtype=np.uint8)
         Image.fromarray(noise).resize(size).save(encoded := io.BytesIO(), "JPEG", quality=80)
@@ -204,7 +208,9 @@ def plain_webdataset(folder: Path, model: Model) -> Iterator[int]:
 def start(source: Path | str, tokenizer: Path, more_batches: int) -> tuple[float, float, float]:
     """Measure seconds and CPU seconds to the first batch, and the MB added, in a fresh process."""
     model = Model(tokenizer)
-    began_s, began_cpu_s, began_mb = time.monotonic(), time.process_time(), memory_mb("VmRSS")
+    began_s = time.monotonic()
+    began_cpu_s = time.process_time()
+    began_mb = memory_mb("VmRSS")
     next(batches := our_batches(source, model))
     first = time.monotonic() - began_s, time.process_time() - began_cpu_s
     for _ in range(more_batches):
@@ -225,7 +231,8 @@ def compare_starts(
     processes.set_forkserver_preload(PRELOADED)
     with processes.Pool(1, maxtasksperchild=1) as pool:
         turns = [
-            [pool.apply(start, (one, tokenizer, more)) for one in sources] for _ in range(count)
+            [pool.apply(start, (source, tokenizer, more)) for source in sources]
+            for _ in range(count)
         ]
     for source, found in zip(sources, zip(*turns, strict=True), strict=True):
         seconds, cpu, memory = zip(*found, strict=True)
@@ -239,9 +246,11 @@ def compare_starts(
 def rates(sources: list[Iterator[int]], seconds: float) -> list[float]:
     """Return each source's items per CPU second. The source that has used the least time gives the
     next batch, so a machine whose speed drifts slows all alike."""
-    used_s, totals = [0.0] * len(sources), [0] * len(sources)
+    used_s = [0.0] * len(sources)
+    totals = [0] * len(sources)
     while (least_s := min(used_s)) < seconds:
-        at, began_s = used_s.index(least_s), time.process_time()
+        at = used_s.index(least_s)
+        began_s = time.process_time()
         totals[at] += next(sources[at])
         used_s[at] += time.process_time() - began_s
     return [total / used for total, used in zip(totals, used_s, strict=True)]
@@ -252,7 +261,7 @@ def compare(name: str, ours: Iterator[int], peer: Iterator[int], options: Any) -
     rates([ours, peer], options.seconds)  # fills buffers and the tokenizer's cache
     rounds = [rates([ours, peer], options.seconds) for _ in range(5)]
     mine, theirs = (statistics.mean(found) for found in zip(*rounds, strict=True))
-    ratios = [one / other for one, other in rounds]
+    ratios = [ours / other for ours, other in rounds]
     print(
         f"{name}: {mine:,.0f} a CPU second, the peer {theirs:,.0f}: {mine / theirs:.2f} "
         f"({min(ratios):.2f} to {max(ratios):.2f} in five rounds)"
@@ -295,7 +304,8 @@ def bench_bytes(folder: Path, tokenizer: Path, options: Any) -> None:
             for slot in range(3):
                 data = data_of(f"{url}/{name}")
                 (source,) = data.sources.train
-                part, mixing = source.share(source.part, slot, 3), Mixing(LANES, is_thorough=True)
+                part = source.share(source.part, slot, 3)
+                mixing = Mixing(LANES, is_thorough=True)
                 stream = RecordStream(source, part, data.formats, 0, 1000, mixing, source.held_out)
                 deque(stream.items(Position(), epochs=1), maxlen=0)
         print(
@@ -305,7 +315,9 @@ def bench_bytes(folder: Path, tokenizer: Path, options: Any) -> None:
 
 def bench_rates(folder: Path, tokenizer: Path, options: Any) -> None:
     """Compare our loaders' rates with the bare tokenizer, webdataset and `datasets`."""
-    texts, model, count = documents(), Model(tokenizer), max(options.images)
+    texts = documents()
+    model = Model(tokenizer)
+    count = max(options.images)
     for kind in ("parquet", "jsonl"):
         file = write_text(folder / f"text.{kind}", texts, min(options.megabytes))
         compare(

@@ -93,7 +93,9 @@ class StartReceiver(pl.Callback):
     """Starts the receiver after the warm-up: it needs the donor's layout and its optimizer."""
 
     def __init__(self, folder: Path, address: str, core: int, children: list[Child]) -> None:
-        self._folder, self._address, self._core = folder, address, core
+        self._folder = folder
+        self._address = address
+        self._core = core
         self._children = children
 
     def on_train_batch_end(self, trainer: pl.Trainer, module: pl.LightningModule, *_: Any) -> None:
@@ -155,7 +157,9 @@ def receive_for_ever(address: str, template: str, optimizer: str) -> None:
 def receive(address: str, template: Join, optimizer: str) -> None:
     """Take the state once; a line of JSON says when (monotonic clock) and how many bytes."""
     channel = LearnerChannel(lookup(address, FIRST_STEPS_S), most_bytes=1 << 30)
-    generation, begin_s, num_bytes = 0, 0.0, 0
+    generation = 0
+    begin_s = 0.0
+    num_bytes = 0
     channel.send(replace(template, incarnation=uuid.uuid4().hex))
     deadline = time.monotonic() + FIRST_STEPS_S
     try:
@@ -163,11 +167,13 @@ def receive(address: str, template: Join, optimizer: str) -> None:
             for event in channel.poll(POLL_S):
                 message = getattr(event, "message", None)
                 if isinstance(message, Welcome):
-                    generation, begin_s = message.generation, time.monotonic()
+                    generation = message.generation
+                    begin_s = time.monotonic()
                     channel.send(Inner(generation=generation, optimizer=optimizer))
                 elif isinstance(message, StateChunk):
                     num_bytes += message.payload.num_bytes
-                    transfer, chunks = message.transfer, message.chunk + 1
+                    transfer = message.transfer
+                    chunks = message.chunk + 1
                     channel.send(
                         StateReceived(generation=generation, transfer=transfer, chunks=chunks)
                     )

@@ -139,9 +139,12 @@ def compared(resident: Resident, estimated: dict) -> dict[str, tuple[float, floa
         row for row in read_tape(resident.folder / TAPE) if row.get("round", math.inf) > FRAGMENTS
     ]
     rtt_s = summary["per_learner"][str(FAR)]["rtt_ms_p50"] / 1e3
-    learners, found = estimated["learners"], {}
+    learners = estimated["learners"]
+    found = {}
     for way, sent in summary["bytes"].items():
-        expected = estimated["steps"] * sum(one[f"bytes_{way}_per_step"] for one in learners)
+        expected = estimated["steps"] * sum(
+            learner[f"bytes_{way}_per_step"] for learner in learners
+        )
         found[f"sent {way}, MB"] = sent / 1e6, expected / 1e6
     for role, peak in resident.peaks.items():
         found[f"{role}'s memory, MB"] = peak / 1e6, estimated[f"{role}_memory"] / 1e6

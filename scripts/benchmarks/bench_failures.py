@@ -24,8 +24,12 @@ from dd_lightning.lab.launch import read_steps
 from dd_lightning.records import SUMMARY, TAPE, Lives, read_tape, times
 
 SKIPPED_STEPS = 20  # of each process of a learner: allocations, caches, its first applies
-UPTIME, GOODPUT_SHARE, LOSS_WITHIN = 1.0, 0.95, 0.05
-STEP_RATIO, BOUNDARY_MS, BOUNDARY_RATIO = 1.2, 2.0, 1.5
+UPTIME = 1.0
+GOODPUT_SHARE = 0.95
+LOSS_WITHIN = 0.05
+STEP_RATIO = 1.2
+BOUNDARY_MS = 2.0
+BOUNDARY_RATIO = 1.5
 
 # -------------------------------------------------------------------------------------------------
 # A run and its figures, from summary, tape and step logs.
@@ -66,7 +70,8 @@ def launch(folder: Path, overrides: Sequence[str]) -> None:
 def figures(folder: Path) -> RunFigures:
     """Of a finished run with `launcher.step_log`."""
     summary = json.loads((folder / SUMMARY).read_text())
-    lives, kills = Lives(), Counter[str]()
+    lives = Lives()
+    kills = Counter[str]()
     for event in read_tape(folder / TAPE):
         lives.feed(event)
         if event["event"] == "fault" and event["fired"]:
@@ -84,9 +89,9 @@ def figures(folder: Path) -> RunFigures:
         goodput=summary["goodput"],
         alive_share=sum(clock.alive[name] for name in planned) / clock.allocated,
         validation_loss=summary["loss"]["validation"],
-        tokens_merged=sum(one["tokens_merged"] for one in learners.values()),
+        tokens_merged=sum(learner["tokens_merged"] for learner in learners.values()),
         kills=dict(kills),
-        joins={name: one["joins"] for name, one in learners.items()},
+        joins={name: learner["joins"] for name, learner in learners.items()},
         steps=len(steps),
         step_ms_p50=step_ms[49],
         step_ms_p99=step_ms[98],
@@ -156,7 +161,7 @@ def print_table(found: dict[str, Any]) -> None:
     for name in both[0]:
         if isinstance(both[0][name], dict):
             continue
-        cells = "".join(f"{one[name]:>16,.4f}" for one in both)
+        cells = "".join(f"{result[name]:>16,.4f}" for result in both)
         print(f"{name:<24}{cells}")
     print(f"kills: {found['disturbed']['kills']}; joins: {found['disturbed']['joins']}")
     print(f"steps: of all processes, without the first {SKIPPED_STEPS} of each")

@@ -16,18 +16,21 @@ from dataclasses import replace
 from virtual_fleet import Fleet, Setting
 
 REPLACEMENTS = 2000
-SHORT_LIFE_S, LONG_LIFE_S = 600.0, 8 * 3600.0
+SHORT_LIFE_S = 600.0
+LONG_LIFE_S = 8 * 3600.0
 
 
 def bytes_held(root: object) -> int:
     """Return the size of all the data that can be reached from an object."""
-    seen, waiting, total = set(), [root], 0
+    seen = set()
+    waiting = [root]
+    total = 0
     while waiting:
-        one = waiting.pop()
-        if id(one) not in seen and not isinstance(one, type | types.FunctionType):
-            seen.add(id(one))
-            total += sys.getsizeof(one)
-            waiting += gc.get_referents(one)
+        held = waiting.pop()
+        if id(held) not in seen and not isinstance(held, type | types.FunctionType):
+            seen.add(id(held))
+            total += sys.getsizeof(held)
+            waiting += gc.get_referents(held)
     return total
 
 
@@ -40,7 +43,9 @@ def started(setting: Setting) -> Fleet:
 
 def measure(fleet: Fleet, seconds: float = 0.0, replacements: int = 0) -> tuple[float, float]:
     """Play on. Return the core's CPU milliseconds a step, and the merged share of the paid time."""
-    began_s, core_s, merged = fleet.now, fleet.core_s, fleet.core.run.tokens_merged
+    began_s = fleet.now
+    core_s = fleet.core_s
+    merged = fleet.core.run.tokens_merged
     fleet.run_until(lambda: fleet.now >= began_s + seconds and fleet.replacements >= replacements)
     steps = (fleet.now - began_s) / fleet.setting.step_s
     share = (fleet.core.run.tokens_merged - merged) / (steps * fleet.setting.sites)
@@ -74,7 +79,7 @@ def goodput(setting: Setting) -> None:
 
 
 def main() -> None:
-    parts = {one.__name__: one for one in (sites, age, goodput)}
+    parts = {function.__name__: function for function in (sites, age, goodput)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", help=f"some of {', '.join(parts)}; by default all")
     parser.add_argument("--seed", type=int, default=0)

@@ -36,7 +36,8 @@ def rank(number: int, ranks: int, boundaries: int, port: int) -> None:
     torch.set_num_threads(1)
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
     dist.init_process_group("gloo", rank=number, world_size=ranks, timeout=WAIT)
-    group, times = Group(WAIT, NoStop()), []  # type: ignore[arg-type] (what it needs of one)
+    group = Group(WAIT, NoStop())  # type: ignore[arg-type] (what it needs of one)
+    times = []
     for _ in range(WARM_UP + boundaries):
         begun = time.perf_counter()
         group.agree(1, True)

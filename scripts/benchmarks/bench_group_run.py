@@ -22,7 +22,9 @@ from dd_lightning.learner import DecoupledDiLoCoStrategy
 from dd_lightning.protocol import SyncerConfig
 from dd_lightning.syncer import SyncerRun, SyncerSettings
 
-WARM_UP, SYNC_EVERY, WIDTH = 100, 50, 256
+WARM_UP = 100
+SYNC_EVERY = 50
+WIDTH = 256
 QUIET = ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary")
 
 
@@ -31,7 +33,9 @@ class Net(pl.LightningModule):
 
     def __init__(self) -> None:
         super().__init__()
-        self.layer, self.times, self.seen = torch.nn.Linear(WIDTH, WIDTH), [], [None, None]
+        self.layer = torch.nn.Linear(WIDTH, WIDTH)
+        self.times = []
+        self.seen = [None, None]
 
     def training_step(self, batch: list[torch.Tensor], batch_idx: int) -> torch.Tensor:
         return self.layer(batch[0]).square().mean()
@@ -50,12 +54,14 @@ def learn(address: str, steps: int) -> None:
     """The learner; Lightning starts its other rank with this command line."""
     torch.set_num_threads(1)
     strategy = DecoupledDiLoCoStrategy(address, learner="0", inner="ddp")
-    module, data = Net(), DataLoader(TensorDataset(torch.randn(4096, WIDTH)), batch_size=16)
+    module = Net()
+    data = DataLoader(TensorDataset(torch.randn(4096, WIDTH)), batch_size=16)
     options = {"accelerator": "cpu", "devices": 2, "max_steps": steps, "max_epochs": -1}
     trainer = pl.Trainer(**options, **dict.fromkeys(QUIET, False), strategy=strategy)
     trainer.fit(module, data)
     if trainer.is_global_zero:
-        tenths, count = statistics.quantiles(module.times, n=10), len(module.times)
+        tenths = statistics.quantiles(module.times, n=10)
+        count = len(module.times)
         print(f"ms a boundary, {count} steps: median {tenths[4]:.3f}, p90 {tenths[8]:.3f}")
 
 

@@ -39,12 +39,14 @@ def measure(module: CausalLMModule, loss: Callable[[], Tensor]) -> tuple[int, fl
     device = module.device
     clock = time.process_time if device.type == "cpu" else time.perf_counter
     peak_bytes(device)
-    before, start = peak_bytes(device), clock()
+    before = peak_bytes(device)
+    start = clock()
     with torch.autocast(device.type, torch.bfloat16, enabled=device.type != "cpu"):
         value = loss()
     gradients = torch.autograd.grad(value, list(module.parameters()))
-    used, seconds = peak_bytes(device) - before, clock() - start
-    return used, seconds, torch.cat([one.flatten() for one in gradients])
+    used = peak_bytes(device) - before
+    seconds = clock() - start
+    return used, seconds, torch.cat([gradient.flatten() for gradient in gradients])
 
 
 def main() -> None:

@@ -33,7 +33,9 @@ from dd_lightning.learner import transfers, values
 from dd_lightning.protocol import Contribution
 from dd_lightning.transport.payload import PayloadCodec, encode_values
 
-FRAGMENTS, TENSORS, COLUMNS = 24, 5, 4096
+FRAGMENTS = 24
+TENSORS = 5
+COLUMNS = 4096
 WARM_ROUNDS = 3  # in which memory is new
 DONE: Any = SimpleNamespace(query=lambda: True, synchronize=lambda: None)
 PARTS = ("up", "down")
@@ -68,14 +70,16 @@ def measure(options: argparse.Namespace, dtype: torch.dtype, threads: int) -> di
     torch.manual_seed(0)
     rows = round(options.parameters / FRAGMENTS / TENSORS / COLUMNS)
     model = nn.ParameterList(torch.rand(rows, COLUMNS).to(dtype) for _ in range(TENSORS))
-    weights = {name: one.detach() for name, one in model.named_parameters()}
+    weights = {name: parameter.detach() for name, parameter in model.named_parameters()}
     with mock.patch.object(values, "accelerator_of", StandIn):
         own = values.ModelValues(model)
     own.place([list(weights)])
     codec = PayloadCodec(own.infos, [list(weights)], options.codec)
     codec.threads = own.staging.threads = threads
     held = encode_values(weights)
-    change, _ = codec.change(held, {name: 0.99 * one.float() for name, one in weights.items()})
+    change, _ = codec.change(
+        held, {name: 0.99 * weight.float() for name, weight in weights.items()}
+    )
     # What the device would allocate must not take blocks from the host's pool.
     on_device = transfers.Packed.of(weights, transfers.CPU)
     device = mock.patch.object(values, "Packed", SimpleNamespace(of=lambda *_: on_device))
@@ -84,7 +88,8 @@ def measure(options: argparse.Namespace, dtype: torch.dtype, threads: int) -> di
 
     @contextlib.contextmanager
     def timed(name: str) -> Iterator[None]:
-        cpu_s, wall_s = time.process_time(), time.perf_counter()
+        cpu_s = time.process_time()
+        wall_s = time.perf_counter()
         yield
         seconds[f"{name} cpu"].append(time.process_time() - cpu_s)
         seconds[f"{name} wall"].append(time.perf_counter() - wall_s)
@@ -94,8 +99,8 @@ def measure(options: argparse.Namespace, dtype: torch.dtype, threads: int) -> di
     for _ in range(WARM_ROUNDS + options.rounds):
         with device:  # in bfloat16, the global weights come back as the device has rounded them
             anchor = codec.tensors(held) if dtype == torch.float32 else own.kept(weights)
-            for one in on_device.tensors.values():
-                one.mul_(1.01)
+            for tensor in on_device.tensors.values():
+                tensor.mul_(1.01)
             upload = Contribution(header, own.read(0), anchor, owed=owed)
         with timed("up"):
             own.staging.go_on()
@@ -136,17 +141,17 @@ def main() -> None:
         return
     for dtype in ("float32", "bfloat16"):
         other = options.against and of_checkout(options.against, dtype)
-        one, two = (measure(options, getattr(torch, dtype), threads) for threads in (1, 2))
-        if any(its["checksums"] != one["checksums"] for its in (two, other or one)):
+        single, two = (measure(options, getattr(torch, dtype), threads) for threads in (1, 2))
+        if any(its["checksums"] != single["checksums"] for its in (two, other or single)):
             raise SystemExit(f"{dtype}: the bytes differ")
         print(
-            f"{dtype}: {one['up cpu']:.3f} CPU s up and {one['down cpu']:.3f} down, as much as "
-            f"{one['cpu'] / one['copy cpu']:.1f} copies of the float32 fragment; "
-            f"{one['wall'] / two['wall']:.2f} times as fast on two threads"
+            f"{dtype}: {single['up cpu']:.3f} CPU s up and {single['down cpu']:.3f} down, as much "
+            f"as {single['cpu'] / single['copy cpu']:.1f} copies of the float32 fragment; "
+            f"{single['wall'] / two['wall']:.2f} times as fast on two threads"
         )
         if other:
             print(
-                f"  {one['cpu'] / other['cpu']:.2f} of the CPU time of the other version, which "
+                f"  {single['cpu'] / other['cpu']:.2f} of the CPU time of the other version, which "
                 f"takes {other['cpu'] / other['copy cpu']:.1f} copies; the bytes are the same"
             )
 

@@ -73,7 +73,8 @@ def cpu_seconds(work: Callable[[], object], repeats: int = REPEATS) -> float:
 
 def plain_costs(elements: int) -> tuple[float, float]:
     """CPU s per GB of reading so many float32, and of copying them to memory that is there."""
-    given, target = torch.ones(elements), torch.ones(elements)
+    given = torch.ones(elements)
+    target = torch.ones(elements)
     size = given.nbytes / GB
     reads = cpu_seconds(lambda: given.view(torch.int64).max())
     return reads / size, cpu_seconds(lambda: target.copy_(given)) / size
@@ -107,14 +108,18 @@ class SyncerSide:
         self.version = 0
 
     def _contribution(self, theta: dict[str, Tensor]) -> tuple[ContributionHeader, memoryview]:
-        values = {name: torch.randn(one.shape).mul_(0.01).add_(one) for name, one in theta.items()}
+        values = {
+            name: torch.randn(tensor.shape).mul_(0.01).add_(tensor)
+            for name, tensor in theta.items()
+        }
         anchor = theta if self.codec.sends_deltas else None
         encoded = self.codec.encode(Contribution(HEADER, values, anchor))
         return replace(HEADER, payload=encoded.payload), encoded.data
 
     def merge(self, rule: str = "") -> None:
         """From bytes to bytes."""
-        held, base = [], self.module.merger.published[0].version
+        held = []
+        base = self.module.merger.published[0].version
         for index, (header, data) in enumerate(self.received):
             values = self.codec.open(0, header.payload, data)
             require_finite(values)
@@ -154,11 +159,13 @@ class LearnerSide:
     def _versions(self, theta: dict[str, Tensor]) -> Iterator[tuple[Fragment, Encoded]]:
         """As the syncer sends them; one for each repeat, made before."""
         published = Published(self.codec, 0, (1, 0), encode_values(theta))
-        made, since = [], None
+        made = []
+        since = None
         for step in range(1 + REPEATS):
             action = SendFragment("s", 1, 0, published.version, (1, 0), None, since)
             made.append(published.message(action))
-            since, theta = published.version, {"w": theta["w"] * 1.01}
+            since = published.version
+            theta = {"w": theta["w"] * 1.01}
             published = published.next((1, step + 1), theta, 1)
         return iter(made)
 
@@ -176,7 +183,8 @@ class LearnerSide:
 
 def bench_whitened(learners: int, threads: int) -> None:
     """Print the rate of whole merges, from bytes to bytes, and the cores that they keep busy."""
-    square, model_s = torch.randn(ROWS, ROWS), 0.0
+    square = torch.randn(ROWS, ROWS)
+    model_s = 0.0
     SyncerSide(
         ROWS * 64, learners, "int4", threads, "whitened_average"
     ).merge()  # loads the kernels
@@ -186,7 +194,8 @@ def bench_whitened(learners: int, threads: int) -> None:
             (cpu_seconds(side.merge, 1), cpu_seconds(lambda: square @ square, 1)) for _ in range(2)
         ]
         merge_s, product_s = map(min, zip(*turns, strict=True))
-        rate, bare = operations(ROWS, columns) / merge_s / 1e9, 2 * ROWS**3 / product_s / 1e9
+        rate = operations(ROWS, columns) / merge_s / 1e9
+        bare = 2 * ROWS**3 / product_s / 1e9
         model_s += count * merge_s
         print(
             f"{ROWS} x {columns}, M = {learners}: {merge_s:.1f} CPU s, {rate:.0f} GFLOP/s, "
@@ -222,8 +231,11 @@ def bench_billion(learners: int, threads: int, fragments: int, all_strips: Seque
     """Print the seconds for one merge of every fragment, beside bare products and a copy."""
     config = SyncerConfig.load({"learners": learners, "merge_threads": 1})
     layout = build_layout(llama_1b(), config.algorithm)
-    cost, count = MergeCost.of_layout(config, layout), layout.num_fragments
-    square, rates, share = torch.randn(2048, 2048), [], 0.0
+    cost = MergeCost.of_layout(config, layout)
+    count = layout.num_fragments
+    square = torch.randn(2048, 2048)
+    rates = []
+    share = 0.0
     times = {(strips, n): torch.zeros(2) for strips in all_strips for n in sorted({1, threads})}
     for names in layout.fragments[:: math.ceil(count / fragments)]:
         part = dataclasses.replace(layout, fragments=(names,))
@@ -238,7 +250,8 @@ def bench_billion(learners: int, threads: int, fragments: int, all_strips: Seque
             times[strips, n] += merge_times(side, choice, n)
             rates.append(2 * len(square) ** 3 / cpu_seconds(lambda: square @ square, 1))
         del side
-    rate, copy_s = max(rates), plain_costs(1 << 25)[1] * 4 * sum(layout.elements()) / GB
+    rate = max(rates)
+    copy_s = plain_costs(1 << 25)[1] * 4 * sum(layout.elements()) / GB
     print(
         f"1.1B parameters, {learners} learners, int4, bf16 products: {has_bf16_products()}; "
         f"measured on {share:.0%} of the model\n"
@@ -246,7 +259,7 @@ def bench_billion(learners: int, threads: int, fragments: int, all_strips: Seque
     )
     for (strips, n), both in times.items():
         shapes = cost.matrices.items() if strips else ()
-        work = count * sum(many * operations(*one, cost.tile(strips)) for one, many in shapes)
+        work = count * sum(many * operations(*shape, cost.tile(strips)) for shape, many in shapes)
         print(
             f"{cost.describe(strips)}, threads={n}: {both[0] / share:.1f} CPU s (bare products "
             f"{work / rate:.1f}, expected {count * cost.seconds(learners, strips):.1f})"
@@ -290,7 +303,8 @@ def main() -> None:
             del side
         learner = LearnerSide(options.elements, codec)
         gigabytes = learner.num_bytes / GB
-        contributes, applies = cpu_seconds(learner.contribute), cpu_seconds(learner.apply)
+        contributes = cpu_seconds(learner.contribute)
+        applies = cpu_seconds(learner.apply)
         print(
             f"{codec:<5}learner: contributes {contributes / gigabytes:.2f}, "
             f"applies {applies / gigabytes:.2f}",

@@ -27,16 +27,20 @@ from dd_lightning.syncer import Started
 from dd_lightning.syncer.mirror import Mirror
 from dd_lightning.theta import STATE_KEY
 
-FRAGMENTS, LEARNERS = 24, 4
+FRAGMENTS = 24
+LEARNERS = 4
 ALONE_S = 3.0
 
 
 def merge_until(side: SyncerSide, is_over: Callable[[], bool]) -> tuple[float, int]:
     """Merge until `is_over()`; return the merges per second and the process's peak memory."""
-    began, merges, most_bytes = time.perf_counter(), 0, 0
+    began = time.perf_counter()
+    merges = 0
+    most_bytes = 0
     while not merges or not is_over():
         side.merge()
-        merges, most_bytes = merges + 1, max(most_bytes, psutil.Process().memory_info().rss)
+        merges = merges + 1
+        most_bytes = max(most_bytes, psutil.Process().memory_info().rss)
     return merges / (time.perf_counter() - began), most_bytes
 
 
@@ -49,7 +53,8 @@ def measure(side: SyncerSide, mirror: Mirror, run: Path, parameters: int, number
     del state
 
     def copy() -> tuple[float, float]:
-        began, began_cpu = time.perf_counter(), time.thread_time()
+        began = time.perf_counter()
+        began_cpu = time.thread_time()
         mirror.copy(run, Started("bench", 0.0, began_ms=1), keep=1)
         return time.perf_counter() - began, time.thread_time() - began_cpu
 
@@ -80,7 +85,8 @@ def main() -> None:
     side = SyncerSide(options.parameters // FRAGMENTS, LEARNERS, "int4", threads=1)
     side.merge()
     with tempfile.TemporaryDirectory() as folder:
-        run, mirror = Path(folder) / "run", Mirror(options.mirror or f"{folder}/mirror")
+        run = Path(folder) / "run"
+        mirror = Mirror(options.mirror or f"{folder}/mirror")
         (run / "syncer").mkdir(parents=True)
         (run / "tape.jsonl").touch()
         numbers = range(1, options.repeats + 1)

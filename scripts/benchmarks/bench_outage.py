@@ -17,7 +17,8 @@ from typing import Any
 
 from dd_lightning.records import read_tape
 
-FIRST_S, REST_S = 40.0, 10.0  # of run before the first outage; between two
+FIRST_S = 40.0  # before the first outage
+REST_S = 10.0  # between two outages
 STEP_S = 0.05  # to which experiment=smoke pads its steps
 BOUND_S = 2.0  # beyond a round trip
 CUT = ("0", "1")
@@ -25,7 +26,8 @@ CUT = ("0", "1")
 
 def arguments_of(seconds: list[float], overrides: list[str], folder: Path) -> list[str]:
     """Of `dd-lightning launch`."""
-    faults, at_s = [], FIRST_S
+    faults = []
+    at_s = FIRST_S
     for lasts in seconds:
         faults += [f"{{kind: partition, target: {t}, at_s: {at_s}, seconds: {lasts}}}" for t in CUT]
         at_s += lasts + REST_S
@@ -42,7 +44,8 @@ def figures(folder: Path) -> list[dict[str, Any]]:
     events = list(read_tape(folder / "tape.jsonl"))
     rows = []
     for fault in (event for event in events if event["event"] == "fault"):
-        learner, back_s = fault["target"], fault["fired"] + fault["options"]["seconds"]
+        learner = fault["target"]
+        back_s = fault["fired"] + fault["options"]["seconds"]
         mine = [event for event in events if event.get("learner") == learner]
         came = [e["t_s"] for e in mine if e["event"] == "contribution" and e["t_s"] >= back_s]
         joined = [e for e in mine if e["event"] == "join" and e["t_s"] >= fault["fired"]]

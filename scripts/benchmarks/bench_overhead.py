@@ -73,7 +73,8 @@ LARGE = [
     "algorithm.sync_every=24",
 ]
 LARGE_TIMING = {"warm_up": 6, "transfer_steps": 0.05}  # the first weights go up during the warm-up
-LEAST_RATE, MOST_P99 = 0.97, 1.2  # of plain Lightning's
+LEAST_RATE = 0.97  # of plain Lightning's
+MOST_P99 = 1.2  # of plain Lightning's
 RTT_MS = 200.0
 TRANSFER_STEPS = 10
 LEAST_STEP_S = 0.02
@@ -125,7 +126,8 @@ class Pair:
     def ratios(self) -> dict[str, float]:
         """Learner to plain: `rate` (1 is as fast), `p50` and `p99` of a step (1 is as short),
         `cpu` time per step."""
-        plain, learner = self.plain, self.learner
+        plain = self.plain
+        learner = self.learner
         return {
             "rate": learner.rate / plain.rate,
             "cpu": learner.cpu_s / len(learner.seconds) * len(plain.seconds) / plain.cpu_s,
@@ -137,7 +139,7 @@ class Pair:
 def median_ratios(pairs: Sequence[Pair]) -> dict[str, float]:
     """The median over the pairs of each of their ratios."""
     each = [pair.ratios() for pair in pairs]
-    return {name: statistics.median(one[name] for one in each) for name in each[0]}
+    return {name: statistics.median(figures[name] for figures in each) for name in each[0]}
 
 
 class StepDurations(pl.Callback):
@@ -221,10 +223,13 @@ class Overhead:
     ) -> None:
         self._warm_up = warm_up
         self._transfer_steps = transfer_steps
-        self._loop, self._frozen = loop, frozen
+        self._loop = loop
+        self._frozen = frozen
         timeouts = values["timeouts"] | {"rejoin": AWAY_S + 60.0}
         self._values = {**values, "learners": 1, "logger": {}, "timeouts": timeouts}
-        self._folder, self._steps, self._cores = folder, steps, cores
+        self._folder = folder
+        self._steps = steps
+        self._cores = cores
         self.merges: list[int] = []  # of each learner's run
         os.sched_setaffinity(0, {cores[0]})
         build_data(self._values).prepare_data()
@@ -270,7 +275,8 @@ class Overhead:
             control: both runs are plain.
             away: None, or "stop" or "kill": that is done to the syncer for `AWAY_S`.
         """
-        steps, warm = self._steps, multiprocessing.get_context("fork").Event()
+        steps = self._steps
+        warm = multiprocessing.get_context("fork").Event()
         if away is not None:
             steps = max(steps, round((AWAY_AFTER_S + AWAY_S + BACK_S) / (2 * step_s)))
 
@@ -307,7 +313,8 @@ class AwaySyncer:
         self._starter = ProcessStarter(settings, folder, Interrupt())
         self._core = core
         self._children: list[Child] = []
-        self._over, self._went_away = threading.Event(), False
+        self._over = threading.Event()
+        self._went_away = False
         write_configs(settings, folder)
 
     @contextlib.contextmanager
@@ -346,7 +353,8 @@ class AwaySyncer:
         os.sched_setaffinity(0, {self._core})
         if not warm.wait(FIRST_STEPS_S) or self._over.wait(AWAY_AFTER_S):
             return
-        syncer, self._went_away = self._children[0], True
+        syncer = self._children[0]
+        self._went_away = True
         if kind == "stop":
             os.killpg(syncer.pid, signal.SIGSTOP)
         else:
@@ -421,7 +429,7 @@ def measure(arguments: argparse.Namespace, cores: tuple[int, int]) -> dict[str, 
         "away": arguments.away and {"kind": arguments.away, "seconds": AWAY_S},
         "ratios": median_ratios(pairs),
         "pairs": [pair.ratios() for pair in pairs],
-        "steps": [[len(one.seconds) for one in (pair.plain, pair.learner)] for pair in pairs],
+        "steps": [[len(side.seconds) for side in (pair.plain, pair.learner)] for pair in pairs],
         "plain_step_s_p50": [pair.plain.percentile(50) for pair in pairs],
         "merges": overhead.merges,
         "fragment_bytes": overhead.fragment_bytes,

@@ -23,7 +23,8 @@ from dd_lightning.protocol import Progress, StateChunk, StatePayload, checksum
 from dd_lightning.transport import Arrival, LearnerChannel, Rendezvous, SyncerChannel
 
 HOST = "127.0.0.1"
-PAYLOAD_BYTES, PAYLOADS = 64 << 20, 4
+PAYLOAD_BYTES = 64 << 20
+PAYLOADS = 4
 WAIT_S = 120.0
 
 
@@ -31,7 +32,9 @@ class Receiver:
     """The syncer's end, which counts what arrives."""
 
     def __init__(self, channel: SyncerChannel) -> None:
-        self.channel, self.arrived, self.stop = channel, 0, threading.Event()
+        self.channel = channel
+        self.arrived = 0
+        self.stop = threading.Event()
 
     def run(self) -> None:
         while not self.stop.is_set():
@@ -46,7 +49,8 @@ def upload(learner: LearnerChannel, receiver: Receiver, data: bytes) -> tuple[fl
     payload = StatePayload(parts=(), num_bytes=len(data), digest=checksum(data))
     chunk = StateChunk(generation=1, transfer=1, chunk=0, last=True, step=1, payload=payload)
     receiver.arrived = sent = 0
-    began_s, cpu_s = time.monotonic(), time.process_time()
+    began_s = time.monotonic()
+    cpu_s = time.process_time()
     learner.send(Progress(generation=1, step=1, odometer=1))
     while receiver.arrived <= PAYLOADS:
         if receiver.arrived and sent < PAYLOADS and learner.can_upload():
@@ -59,7 +63,8 @@ def upload(learner: LearnerChannel, receiver: Receiver, data: bytes) -> tuple[fl
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--turns", type=int, default=9)
-    options, data = parser.parse_args(), os.urandom(PAYLOAD_BYTES)
+    options = parser.parse_args()
+    data = os.urandom(PAYLOAD_BYTES)
     with contextlib.ExitStack() as close:
         folder = Path(close.enter_context(tempfile.TemporaryDirectory()))
         transport.new_keys(folder, ["0"], "me")
@@ -83,8 +88,8 @@ def main() -> None:
                     taken[port].append(upload(learner, receiver, data))
     direct, relayed = taken.values()
     for index, name in enumerate(("a second", "a CPU second")):
-        ratios = [one[index] / other[index] for one, other in zip(direct, relayed, strict=True)]
-        mbit = 8e-6 * PAYLOADS * len(data) / statistics.median(one[index] for one in direct)
+        ratios = [first[index] / other[index] for first, other in zip(direct, relayed, strict=True)]
+        mbit = 8e-6 * PAYLOADS * len(data) / statistics.median(figures[index] for figures in direct)
         print(
             f"direct: {mbit:,.0f} Mbit {name}; one port: {statistics.median(ratios):.2f} of that "
             f"({min(ratios):.2f} to {max(ratios):.2f})"

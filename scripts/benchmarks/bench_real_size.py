@@ -65,7 +65,8 @@ def play(given: argparse.Namespace) -> None:
             while launcher.poll() is None and time.monotonic() < until_s:
                 time.sleep(2)
                 if rolls_back and len(events_of(given.run)["merge"]) >= given.steps / 2:
-                    rolls_back, words = False, ["rollback", str(given.run), "--to-step", "0"]
+                    rolls_back = False
+                    words = ["rollback", str(given.run), "--to-step", "0"]
                     subprocess.run([*COMMAND, *words], stdout=sys.stderr, check=True)
         finally:
             launcher.send_signal(signal.SIGINT)
@@ -94,7 +95,7 @@ def disk_figures(run: Path, events: Events) -> dict[str, Any]:
 
 def lives(events: Events) -> dict[str, Any]:
     """Return when each process of a learner joined, and in how many merges it took part."""
-    sent = {(one["epoch"], one["round"], one["learner"]): one for one in events["contribution"]}
+    sent = {(row["epoch"], row["round"], row["learner"]): row for row in events["contribution"]}
     merged = defaultdict(list)
     for merge in events["merge"]:
         for learner in merge["contributors"]:
@@ -113,8 +114,9 @@ def lives(events: Events) -> dict[str, Any]:
 
 def rollback_figures(run: Path, events: Events) -> dict[str, float]:
     """Return the pause of a rollback, beside the time of a plain copy of a whole checkpoint."""
-    back_s, merges = events["syncer_start"][-1]["t_s"], [row["t_s"] for row in events["merge"]]
-    last_s = max(one for one in merges if one < back_s)
+    back_s = events["syncer_start"][-1]["t_s"]
+    merges = [row["t_s"] for row in events["merge"]]
+    last_s = max(merge_s for merge_s in merges if merge_s < back_s)
     began_s = time.monotonic()
     with open(run / "copy", "wb") as file:
         file.write((run / "syncer" / events["checkpoint"][-1]["file"]).read_bytes())
@@ -123,7 +125,9 @@ def rollback_figures(run: Path, events: Events) -> dict[str, float]:
     (run / "copy").unlink()
     return {
         "syncer_back_after_s": round(back_s - last_s, 1),
-        "without_a_merge_s": round(min(one for one in merges if one > back_s) - last_s, 1),
+        "without_a_merge_s": round(
+            min(merge_s for merge_s in merges if merge_s > back_s) - last_s, 1
+        ),
         "plain_copy_s": round(copy_s, 1),
     }
 
@@ -144,7 +148,8 @@ def main() -> int:
         play(given)
     if not (given.run / SUMMARY).exists():
         return 1  # the launcher has said why
-    events, summary = events_of(given.run), json.loads((given.run / SUMMARY).read_text())
+    events = events_of(given.run)
+    summary = json.loads((given.run / SUMMARY).read_text())
     figures = {
         "status": summary["status"],
         "seconds": round(events["run_end"][-1]["t_s"]),
@@ -152,10 +157,10 @@ def main() -> int:
         **disk_figures(given.run, events),
         **lives(events),
         "share_of_tokens_merged": {
-            name: round(one["tokens_merged"] / max(1, one["tokens"]), 3)
-            for name, one in summary["per_learner"].items()
+            name: round(learner["tokens_merged"] / max(1, learner["tokens"]), 3)
+            for name, learner in summary["per_learner"].items()
         },
-        "links": [[one[key] for key in LINK] for one in events["link"]],
+        "links": [[row[key] for key in LINK] for row in events["link"]],
         **(rollback_figures(given.run, events) if events["rollback"] else {}),
     }
     for name, value in figures.items():

@@ -32,7 +32,9 @@ from dd_lightning.records.loggers import RunInfo, RunLog
 from dd_lightning.records.running_summary import EVERY_S, STATE, read_record
 from dd_lightning.records.tape_parts import parts_folder, uncompressed
 
-FRAGMENTS, REPLACE_EVERY, REMEMBERED = 24, 3, 64
+FRAGMENTS = 24
+REPLACE_EVERY = 3
+REMEMBERED = 64
 UNSAVED_ROUNDS = int(EVERY_S)  # a round takes a second
 
 
@@ -44,7 +46,8 @@ def stop(run: Path) -> None:
 def resume(run: Path) -> None:
     """Open the tape, and bring the record and a logger that stores nothing up to date."""
     with contextlib.closing(TapeWriter(run / TAPE)):
-        info, end = RunInfo("bench", run, 0.0), uncompressed(run / TAPE).stop
+        info = RunInfo("bench", run, 0.0)
+        end = uncompressed(run / TAPE).stop
         log = RunLog("none", lambda info, key: Mock(key="", place={}), info, offset=end)
         log.close(3600.0)
         assert not log.failure, log.failure
@@ -61,7 +64,8 @@ def peak_mb() -> float:
 
 def cost(action: str, run: Path) -> tuple[float, float]:
     """Return the CPU seconds of an action, and by how many MB it raises the peak memory."""
-    before_mb, began = peak_mb(), time.process_time()
+    before_mb = peak_mb()
+    began = time.process_time()
     ACTIONS[action](run)
     return time.process_time() - began, peak_mb() - before_mb
 

@@ -27,13 +27,16 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import dd_lightning
 
-LENGTH, BATCH, HELD_OUT, MOST_S = 24, 4, 128, 3600
+LENGTH = 24
+BATCH = 4
+HELD_OUT = 128
+MOST_S = 3600
 
 
 def samples(arguments: argparse.Namespace) -> list[list[int]]:
     """Different pieces of the text; the first `HELD_OUT` are not trained on."""
     paragraphs = dict.fromkeys(
-        " ".join(one.split()) for text in topics.values() for one in text.split("\n\n")
+        " ".join(paragraph.split()) for text in topics.values() for paragraph in text.split("\n\n")
     )
     ids = AutoTokenizer.from_pretrained(arguments.model).encode(" ".join(paragraphs), verbose=False)
     pieces = sorted({tuple(ids[at : at + LENGTH]) for at in range(0, len(ids) - LENGTH, LENGTH)})
@@ -44,7 +47,8 @@ def train(arguments: argparse.Namespace) -> None:
     """Train as a learner or as a rank, and write down the batches."""
     from datasets import Dataset
 
-    trl, is_learner = importlib.import_module("trl"), arguments.role == "learners"
+    trl = importlib.import_module("trl")
+    is_learner = arguments.role == "learners"
     torch.manual_seed(arguments.seed)
     settings = trl.SFTConfig(
         "out",

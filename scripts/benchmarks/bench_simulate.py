@@ -65,7 +65,8 @@ def settings_of(*overrides: str) -> Settings:
 
 def plain_step_s(settings: Settings, steps: int) -> float:
     """Return the processor seconds of a step of the same task in a plain Trainer."""
-    values, ends_s = settings.values, []
+    values = settings.values
+    ends_s = []
     clock = LambdaCallback(on_train_batch_end=lambda *_: ends_s.append(time.process_time()))
     quiet = {"logger": False, "enable_checkpointing": False, "callbacks": [clock]}
     trainer = pl.Trainer(**values["trainer"] | quiet | {"max_steps": steps + 1, "devices": 1})
@@ -79,7 +80,8 @@ def play(folder: Path, *overrides: str) -> tuple[float, float, float]:
     data = check_task(settings.values, settings.syncer.num_data_slots)
     simulated = SimulatedRun(settings, folder, data, open_view(folder), draw=False)
     MeasuredLearner.steps_s = 0.0
-    cpu_s, wall_s = time.process_time(), time.perf_counter()
+    cpu_s = time.process_time()
+    wall_s = time.perf_counter()
     with contextlib.redirect_stdout(sys.stderr):
         outcome = simulated.execute()
     if outcome.status != "finished":

@@ -80,7 +80,8 @@ def judge(runs: list[dict[str, Any]]) -> dict[str, Any]:
     for kind in KINDS:
         losses = [run["loss"][kind] for run in runs]
         table[kind] = {"mean": statistics.mean(losses), "spread": max(losses) - min(losses)}
-    ours, single = table[KINDS[0]], table[KINDS[1]]
+    ours = table[KINDS[0]]
+    single = table[KINDS[1]]
     spread = max(ours["spread"], single["spread"])
     below = single["mean"] - ours["mean"]
     return {"loss": table, "below": below, "spreads": below / spread if spread else None}

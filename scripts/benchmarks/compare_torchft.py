@@ -142,7 +142,7 @@ def with_lightning(steps: int) -> float:
     return time.process_time() - began
 
 
-REPLICA = {one.__name__: one for one in (with_torchft, with_lightning)}
+REPLICA = {function.__name__: function for function in (with_torchft, with_lightning)}
 
 # -------------------------------------------------------------------------------------------------
 # The processes of a run.
@@ -188,11 +188,11 @@ def cpu_of_replicas(
             for number in range(REPLICAS)
         ]
         try:
-            said = [one.communicate(timeout=LIMIT_S)[0] for one in replicas]
+            said = [replica.communicate(timeout=LIMIT_S)[0] for replica in replicas]
         finally:
-            for one in replicas:
-                one.kill()
-        if any(one.returncode for one in replicas):
+            for replica in replicas:
+                replica.kill()
+        if any(replica.returncode for replica in replicas):
             errors.seek(0)
             raise SystemExit(f"a replica failed:\n{errors.read()}")
     return sum(float(output.splitlines()[-1]) for output in said)

@@ -44,8 +44,10 @@ class FleetRows:
         self.live: list[Machine] = []
         self.gone: list[Machine] = []
         self.round = self.joins = 0
-        self._sites, self._fragments = sites, fragments
-        self._replace_every, self._remembered = replace_every, remembered
+        self._sites = sites
+        self._fragments = fragments
+        self._replace_every = replace_every
+        self._remembered = remembered
         self._random = random.Random(0)
 
     def start(self) -> Iterator[Row]:
@@ -53,7 +55,8 @@ class FleetRows:
         config = {"mode": "processes", "learners": self._sites}
         yield self._row("run", schema=SCHEMA, config=config, seed=0, versions={})
         yield self._row("syncer_start", epoch=1, versions=[], ledgers={}, forgotten=[])
-        names, sizes = [[f"w{n}"] for n in range(self._fragments)], [10**7] * self._fragments
+        names = [[f"w{n}"] for n in range(self._fragments)]
+        sizes = [10**7] * self._fragments
         yield self._row("layout", fragments=names, averaged=[], elements=sizes, fingerprint="")
         for _ in range(self._sites):
             yield from self._join()
@@ -78,19 +81,21 @@ class FleetRows:
 
     def _join(self) -> Iterator[Row]:
         self.joins += 1
-        one = Machine(f"host-{self.joins:05d}", [0] * self._fragments, [0] * self._fragments)
-        self.live.append(one)
+        machine = Machine(f"host-{self.joins:05d}", [0] * self._fragments, [0] * self._fragments)
+        self.live.append(machine)
         state = {"state_from": "peer", "state_step": 0, "data_position": 0}
-        yield self._row("join", one, cause="join", continues=False, **state)
-        yield self._row("state", one, state="training")
+        yield self._row("join", machine, cause="join", continues=False, **state)
+        yield self._row("state", machine, state="training")
 
     def _replace(self) -> Iterator[Row]:
-        self.gone.append(one := self.live.pop(0))
-        yield self._stats(one)
-        yield self._row("dead", one, cause="connection closed")
-        for fragment, entry in enumerate(one.ledger()):
-            one.lost[fragment] += entry["pending"]
-            yield self._row("lost", one, fragment=fragment, tokens=entry["pending"], cause="dead")
+        self.gone.append(machine := self.live.pop(0))
+        yield self._stats(machine)
+        yield self._row("dead", machine, cause="connection closed")
+        for fragment, entry in enumerate(machine.ledger()):
+            machine.lost[fragment] += entry["pending"]
+            yield self._row(
+                "lost", machine, fragment=fragment, tokens=entry["pending"], cause="dead"
+            )
         if len(self.gone) > self._remembered:
             oldest = self.gone.pop(0)
             yield self._row("forgotten", learner=oldest.name, fragments=oldest.ledger())
@@ -100,19 +105,20 @@ class FleetRows:
     def _round(self) -> Iterator[Row]:
         base, fragment = divmod(self.round - 1, self._fragments)
         key: Row = {"epoch": 1, "round": self.round, "fragment": fragment}
-        names, version = [one.name for one in self.live], [1, base + 1]
+        names = [machine.name for machine in self.live]
+        version = [1, base + 1]
         yield self._row("round_open", **key, roster=names, quorum=1)
-        for one in self.live:
-            one.step += 1
-            tokens = (one.step - 1) * TOKENS - one.merged[fragment] - one.lost[fragment]
-            one.merged[fragment] += tokens
-            yield self._row("contribution", one, **key, step=one.step, tokens=tokens) | {
+        for machine in self.live:
+            machine.step += 1
+            tokens = (machine.step - 1) * TOKENS - machine.merged[fragment] - machine.lost[fragment]
+            machine.merged[fragment] += tokens
+            yield self._row("contribution", machine, **key, step=machine.step, tokens=tokens) | {
                 "steps": tokens // TOKENS,
                 "base_version": [1, base],
                 "digest": self._random.randbytes(8).hex(),
                 "verdict": "accepted",
                 "weight": float(tokens * TOKENS),
-                "odometer": one.step * TOKENS,
+                "odometer": machine.step * TOKENS,
                 "bytes": ROUND_BYTES,
                 "staleness": 0,
             }
@@ -123,18 +129,18 @@ class FleetRows:
             "digest": self._random.randbytes(8).hex(),
             "progress": self.round,
         }
-        for one in self.live:
-            one.lost[fragment] += TOKENS
-            yield self._row("apply", one, step=one.step, **key, version=version)
-            yield self._row("lost", one, fragment=fragment, tokens=TOKENS, cause="overlap")
+        for machine in self.live:
+            machine.lost[fragment] += TOKENS
+            yield self._row("apply", machine, step=machine.step, **key, version=version)
+            yield self._row("lost", machine, fragment=fragment, tokens=TOKENS, cause="overlap")
 
-    def _stats(self, one: Machine) -> Row:
-        return self._row("learner_stats", one, progress=self.round, step=one.step) | {
+    def _stats(self, machine: Machine) -> Row:
+        return self._row("learner_stats", machine, progress=self.round, step=machine.step) | {
             **self._noise("step_seconds_p50 step_seconds_p99 boundary_ms_p50 boundary_ms_p99"),
             **self._noise("learning_rate rtt_ms_p50 rho"),
-            "odometer": one.step * TOKENS,
-            "seconds_stepping": 0.95 * one.step,
+            "odometer": machine.step * TOKENS,
+            "seconds_stepping": 0.95 * machine.step,
             "loss": 2 + 8 / self.round**0.5 + self._random.random() / 10,
-            "bytes_up": one.step * ROUND_BYTES,
-            "bytes_down": one.step * ROUND_BYTES,
+            "bytes_up": machine.step * ROUND_BYTES,
+            "bytes_down": machine.step * ROUND_BYTES,
         }

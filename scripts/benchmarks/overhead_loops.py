@@ -17,7 +17,9 @@ from torch.utils.data import DataLoader
 
 import dd_lightning
 
-VOCABULARY, LENGTH, WIDTH = 256, 64, 128
+VOCABULARY = 256
+LENGTH = 64
+WIDTH = 128
 
 
 class LanguageModel(nn.Module):
@@ -26,7 +28,8 @@ class LanguageModel(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         layer = nn.TransformerEncoderLayer(WIDTH, 4, 4 * WIDTH, dropout=0.0, batch_first=True)
-        self.embedding, self.head = nn.Embedding(VOCABULARY, WIDTH), nn.Linear(WIDTH, VOCABULARY)
+        self.embedding = nn.Embedding(VOCABULARY, WIDTH)
+        self.head = nn.Linear(WIDTH, VOCABULARY)
         self.layers = nn.TransformerEncoder(layer, 2)
 
     def forward(self, input_ids: Tensor) -> dict[str, Tensor]:
@@ -46,14 +49,17 @@ def _samples(count: int) -> Any:
 
 
 def _optimizer(model: nn.Module) -> torch.optim.Optimizer:
-    return torch.optim.AdamW([one for one in model.parameters() if one.requires_grad], 1e-4)
+    return torch.optim.AdamW(
+        [parameter for parameter in model.parameters() if parameter.requires_grad], 1e-4
+    )
 
 
 def plain(
     model: nn.Module, steps: int, size: int, syncer: str | None, stepped: Callable[[], None]
 ) -> None:
     """A loop of PyTorch alone."""
-    optimizer, learner = _optimizer(model), None
+    optimizer = _optimizer(model)
+    learner = None
     if syncer:
         learner = dd_lightning.Learner(model, optimizer, max_steps=steps, syncer=syncer, learner=0)
     with learner or contextlib.nullcontext():

@@ -15,7 +15,8 @@ from torch import nn
 
 import dd_lightning
 
-VOCABULARY, LENGTH = 50257, 1024
+VOCABULARY = 50257
+LENGTH = 1024
 TURNS = 24  # each row moves once in so many steps
 
 

@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 LONGEST_TURN_S = 600  # the first turn has the start-up and the warm-up, the last one the end
-M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # of glibc's mallopt
+M_TRIM_THRESHOLD = -1  # of glibc's mallopt
+M_MMAP_MAX = -4  # of glibc's mallopt
 
 Loop = Callable[[Callable[[], None]], None]  # trains, and calls its argument after each turn
 

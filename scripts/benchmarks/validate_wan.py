@@ -155,7 +155,8 @@ def expected_request_s(
 ) -> float:
     """What the link model says for the same exchange, without outages' hits."""
     model = LinkModel(profile)
-    up, down = model.path(region, "up"), model.path(region, "down")
+    up = model.path(region, "up")
+    down = model.path(region, "down")
     begin = 0.0
     if warm_up_bytes:
         begin = down.send(up.send(begin, warm_up_bytes), len(_ACK))

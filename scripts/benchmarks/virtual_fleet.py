@@ -51,7 +51,8 @@ class Machine:
     """A learner under an id of its own. It trains on one token a step."""
 
     def __init__(self, fleet: Fleet) -> None:
-        self.fleet, self.name = fleet, f"host-{next(fleet.serial)}"
+        self.fleet = fleet
+        self.name = f"host-{next(fleet.serial)}"
         algorithm = fleet.core.config.algorithm
         tensors = tuple(msg.TensorInfo(f"w{index}", (1,)) for index in range(algorithm.fragments))
         join = msg.Join(
@@ -98,7 +99,8 @@ class Machine:
 
     def pump(self) -> None:
         """Do what the comm thread does."""
-        fleet, now = self.fleet, self.fleet.now
+        fleet = self.fleet
+        now = self.fleet.now
         while actions := self.link.take():
             for action in actions:
                 if isinstance(action, SendToSyncer):
@@ -108,7 +110,8 @@ class Machine:
                 else:
                     raise RuntimeError(f"{self.name} has lost its syncer: {action}")
         if now >= self.up_free_s and (upload := self.link.next_upload()) is not None:
-            is_whole, size = upload.anchor is None, 0.0
+            is_whole = upload.anchor is None
+            size = 0.0
             if isinstance(upload.header, msg.ContributionHeader):
                 size = cost(WHOLE_BITS if is_whole else upload.header.bits or FULL_BITS)
             header = self.link.header(upload, fleet.payload(size, is_whole))
@@ -142,13 +145,15 @@ class Fleet:
     """
 
     def __init__(self, setting: Setting) -> None:
-        self.setting, self.random = setting, random.Random(setting.seed)
+        self.setting = setting
+        self.random = random.Random(setting.seed)
         values = {"algorithm": {"preset": "auto"}, "stands_for": int(setting.parameters)}
         config = SyncerConfig.load(values | {"learners": setting.sites, "max_steps": MAX_STEPS})
         self.core = SyncerCore(config, run_id="fleet", epoch=1)
         self.elements = int(setting.parameters / config.algorithm.fragments)
         self.now = self.core_s = self._merger_free_s = 0.0
-        self.replacements, self.serial = 0, itertools.count()
+        self.replacements = 0
+        self.serial = itertools.count()
         self.machines: dict[str, Machine] = {}
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._tick_s = math.inf
@@ -210,7 +215,8 @@ class Fleet:
             self._act(action)
 
     def _act(self, action: act.Action) -> None:
-        core, machine = self.core, self.machines.get(getattr(action, "session", ""))
+        core = self.core
+        machine = self.machines.get(getattr(action, "session", ""))
         if isinstance(action, act.Send) and machine:
             machine.later(self.now + LATENCY_S, machine.receive, action.message)
         elif isinstance(action, act.SendFragment) and machine:

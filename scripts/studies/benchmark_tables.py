@@ -16,9 +16,12 @@ from dd_lightning.lab.report.study_speed_up import seconds_for
 from dd_lightning.lab.report.study_text import is_tie
 
 HOME = Path(__file__).resolve().parents[2]
-PAGE, METHODS = HOME / "docs" / "benchmark.md", HOME / "conf" / "method"
+PAGE = HOME / "docs" / "benchmark.md"
+METHODS = HOME / "conf" / "method"
 RESULTS_PAGE = tuning.RESULTS.with_name("README.md")
-GOOD, ONE_MACHINE, OURS = "good_links", "one_machine", "decoupled_muon"
+GOOD = "good_links"
+ONE_MACHINE = "one_machine"
+OURS = "decoupled_muon"
 NOT_RUN = "not run"
 FEW_SEEDS = {1: " (one seed)", 2: " (two seeds)"}
 
@@ -43,9 +46,11 @@ def with_speed_up(runs: pd.DataFrame, one_machine: pd.DataFrame) -> pd.DataFrame
     """Add each run's `speed_up` over one machine of its seed, or a bound `above` or `below`."""
     rows = []
     for run in runs.to_dict("records"):
-        loss, seconds = run["validation_loss"], run["training_seconds"]
+        loss = run["validation_loss"]
+        seconds = run["training_seconds"]
         alone = one_machine[one_machine.seed == run["seed"]]
-        times, losses = alone.training_seconds, alone.validation_loss
+        times = alone.training_seconds
+        losses = alone.validation_loss
         run["speed_up"] = (seconds_for(loss, zip(times, losses, strict=True)) or math.nan) / seconds
         run["above"] = times.max() / seconds if loss < losses.min() else math.nan
         run["below"] = times.min() / seconds if loss > losses.max() else math.nan
@@ -55,7 +60,8 @@ def with_speed_up(runs: pd.DataFrame, one_machine: pd.DataFrame) -> pd.DataFrame
 
 def speed_up_cell(runs: pd.DataFrame) -> str:
     """Return the mean with the worst and best seed, or what is known of each seed."""
-    known, few = runs.speed_up, FEW_SEEDS.get(len(runs), "")
+    known = runs.speed_up
+    few = FEW_SEEDS.get(len(runs), "")
     if len(runs) > 1 and known.notna().all():
         form = ".1f" if known.min() >= 0.1 else ".2f"
         return f"{known.mean():{form}} ({known.min():{form}} to {known.max():{form}}){few}"
@@ -86,18 +92,21 @@ def seeds_cell(values: pd.Series) -> str:
 
 def verdict(losses: pd.Series, others: pd.Series) -> str:
     """Return whether the first losses are lower or higher than the others, or tie with them."""
-    one, other = Spread.of(losses), Spread.of(others)
-    if one is None or other is None:
+    own = Spread.of(losses)
+    other = Spread.of(others)
+    if own is None or other is None:
         return NOT_RUN
-    return "tie" if is_tie(one, other) else "lower" if one.mean < other.mean else "higher"
+    return "tie" if is_tie(own, other) else "lower" if own.mean < other.mean else "higher"
 
 
 def loss_table(file: Path) -> str:
     """Return each method's speed-up on good links, and its loss under each condition."""
-    stored, rows = by_method(file), []
+    stored = by_method(file)
+    rows = []
     trials = StoredRuns(tuning.RESULTS, trains=False)
     for method, its in stored.items():
-        good, count = its[GOOD], len(tuning.trials_of(method, trials))
+        good = its[GOOD]
+        count = len(tuning.trials_of(method, trials))
         row = {"method": f"`{method}`", "trials": str(count), "rate": f"{good[RATE].max():g}"}
         row["speed-up"] = "" if method.startswith(ONE_MACHINE) else speed_up_cell(good)
         for condition, ours in stored[OURS].items():
@@ -111,10 +120,14 @@ def loss_table(file: Path) -> str:
 
 def cost_table(file: Path) -> str:
     """Return each method's mean time and traffic under each condition."""
-    stored, rows = by_method(file), []
+    stored = by_method(file)
+    rows = []
     for method, its in stored.items():
         if not method.startswith(ONE_MACHINE):
-            cells = {one.replace("_", " "): _cost_cell(its.get(one)) for one in stored[OURS]}
+            cells = {
+                condition.replace("_", " "): _cost_cell(its.get(condition))
+                for condition in stored[OURS]
+            }
             rows.append({"method": f"`{method}`", **cells})
     return markdown(rows)
 
@@ -139,6 +152,7 @@ def publish(tables: Mapping[tuple[Path, str], str]) -> None:
 
 def write_into(page: Path, tables: str, name: str = "benchmark") -> None:
     """Replace what stands between the two marks of that name on a page."""
-    begin, end = f"<!-- results of {name} -->", f"<!-- end of {name} -->"
+    begin = f"<!-- results of {name} -->"
+    end = f"<!-- end of {name} -->"
     before, rest = page.read_text().split(begin)
     page.write_text(f"{before}{begin}\n{tables}{end}{rest.split(end)[1]}")

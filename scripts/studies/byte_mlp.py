@@ -16,7 +16,11 @@ from torch import Tensor, nn
 
 from dd_lightning.tasks.group_losses import log_group_losses
 
-VOCABULARY, CONTEXT, EMBEDDING, WIDTH, BLOCKS = 256, 6, 16, 48, 5
+VOCABULARY = 256
+CONTEXT = 6
+EMBEDDING = 16
+WIDTH = 48
+BLOCKS = 5
 WARMUP_STEPS = 30
 
 
@@ -35,10 +39,8 @@ class ByteMLP(pl.LightningModule):
 
     def losses(self, batch: dict[str, Tensor]) -> Tensor:
         """Return each sequence's mean cross-entropy, over the bytes that have a whole context."""
-        contexts, labels = (
-            batch["input_ids"].unfold(1, CONTEXT, 1),
-            batch["labels"][:, CONTEXT - 1 :],
-        )
+        contexts = batch["input_ids"].unfold(1, CONTEXT, 1)
+        labels = batch["labels"][:, CONTEXT - 1 :]
         hidden = self.input(self.embedding(contexts).view(labels.numel(), -1))
         for block in self.blocks:
             hidden = hidden + block(hidden).relu()

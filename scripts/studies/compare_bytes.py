@@ -16,7 +16,8 @@ from pathlib import Path
 
 from compare_optimizers import Row
 
-STEPS, TUNING_STEPS = 4800, 240
+STEPS = 4800
+TUNING_STEPS = 240
 TASK = (
     "task.module.gpt.width=192",
     "task.module.gpt.depth=2",

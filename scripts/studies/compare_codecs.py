@@ -23,7 +23,7 @@ def megabytes(folder: Path) -> float:
     sent = []
     for file in folder.rglob("summary.json"):
         learners = json.loads(file.read_text())["per_learner"].values()
-        sent.append(sum(sum(one["wire_bytes"].values()) for one in learners) / 1e6)
+        sent.append(sum(sum(learner["wire_bytes"].values()) for learner in learners) / 1e6)
     return statistics.mean(sent)
 
 

@@ -23,7 +23,8 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 PAGES = Path(__file__).resolve().parents[2] / "docs"
-ALONE, TOGETHER = "alone", "two learners"
+ALONE = "alone"
+TOGETHER = "two learners"
 
 
 class Cnn(pl.LightningModule):
@@ -65,7 +66,8 @@ class Gpt(Cnn):
         self.places = nn.Parameter(0.02 * torch.randn(32, 64))
         self.embed = nn.Embedding(256, 64)
         layer = nn.TransformerEncoderLayer(64, 4, 256, 0.0, "gelu", batch_first=True)
-        self.net, self.head = nn.TransformerEncoder(layer, 2), nn.Linear(64, 256)
+        self.net = nn.TransformerEncoder(layer, 2)
+        self.head = nn.Linear(64, 256)
 
     @staticmethod
     def data(count: int) -> TensorDataset:
@@ -75,7 +77,8 @@ class Gpt(Cnn):
         return TensorDataset(found[begins[:, None] + torch.arange(33)].long())
 
     def training_step(self, batch: list[Tensor], _: int) -> Tensor:
-        given, wanted = batch[0][:, :-1], batch[0][:, 1:]
+        given = batch[0][:, :-1]
+        wanted = batch[0][:, 1:]
         mask = nn.Transformer.generate_square_subsequent_mask(32)
         hidden = self.net(self.embed(given) + self.places, mask, is_causal=True)
         return functional.cross_entropy(self.head(hidden).flatten(0, 1), wanted.flatten())
@@ -100,7 +103,8 @@ class Gan(pl.LightningModule):
         return TensorDataset(ring + 0.05 * torch.randn(count, 2))
 
     def training_step(self, batch: list[Tensor], _: int) -> None:
-        made, (maker, judge) = self.maker(torch.randn(len(batch[0]), 4)), self.optimizers()
+        made = self.maker(torch.randn(len(batch[0]), 4))
+        (maker, judge) = self.optimizers()
         judge.zero_grad()
         said = functional.softplus(self.judge(made.detach())) + functional.softplus(
             -self.judge(batch[0])
@@ -117,8 +121,10 @@ class Gan(pl.LightningModule):
 
     @torch.no_grad()
     def measure(self, data: TensorDataset) -> float:
-        real, made = data.tensors[0], self.maker(torch.randn(len(data), 4))
-        between, within = torch.cdist(real, made).mean(), torch.cdist(made, made).mean()
+        real = data.tensors[0]
+        made = self.maker(torch.randn(len(data), 4))
+        between = torch.cdist(real, made).mean()
+        within = torch.cdist(made, made).mean()
         return float(2 * between - within - torch.cdist(real, real).mean())
 
 
@@ -164,7 +170,7 @@ def compare(kind: str, seeds: list[int], steps: int) -> bool:
     means = {how: statistics.mean(numbers) for how, numbers in measured.items()}
     spread = max(statistics.stdev(numbers) for numbers in measured.values())
     text = ", ".join(
-        f"{how} {means[how]:.4f} ({' '.join(f'{one:.4f}' for one in numbers)})"
+        f"{how} {means[how]:.4f} ({' '.join(f'{number:.4f}' for number in numbers)})"
         for how, numbers in measured.items()
     )
     print(f"{kind}, {steps} steps: {text}", flush=True)

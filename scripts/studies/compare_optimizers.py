@@ -21,7 +21,8 @@ from pathlib import Path
 from dd_lightning.lab.api import compose, simulate
 
 RATES = {"adamw": "task.module.optimizer.lr", "muon": "task.module.optimizer.muon_lr"}
-TUNING_SEED, SEEDS = 11, (1, 2, 3)
+TUNING_SEED = 11
+SEEDS = (1, 2, 3)
 MOST_FACTORS = 6  # of the usual rate, that are tried for one row
 
 

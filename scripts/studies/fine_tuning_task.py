@@ -17,8 +17,11 @@ import transformers
 from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
 
-NEW_TEXT, OLD_TEXT = "new.txt", "old.txt"
-LENGTH, VALIDATION_ROWS, WARM_UP_STEPS = 64, 48, 8
+NEW_TEXT = "new.txt"
+OLD_TEXT = "old.txt"
+LENGTH = 64
+VALIDATION_ROWS = 48
+WARM_UP_STEPS = 8
 
 
 class FineTuning(pl.LightningModule):
@@ -43,7 +46,8 @@ class FineTuning(pl.LightningModule):
             self.log(name, self.net(rows, labels=rows).loss)
 
     def configure_optimizers(self) -> Any:
-        trained, steps = [p for p in self.parameters() if p.requires_grad], self.trainer.max_steps
+        trained = [p for p in self.parameters() if p.requires_grad]
+        steps = self.trainer.max_steps
         optimizer = torch.optim.AdamW(trained, self.lr, fused=True)
         schedule = torch.optim.lr_scheduler.LambdaLR(
             optimizer, lambda step: min((step + 1) / WARM_UP_STEPS, 1 - step / steps)
@@ -68,9 +72,12 @@ class Texts(pl.LightningDataModule):
         new, old = (_rows(model, Path(folder, name)) for name in (NEW_TEXT, OLD_TEXT))
         train, held_out = new.tensor_split([len(new) * 9 // 10])
         order = torch.randperm(len(train), generator=torch.Generator().manual_seed(seed))
-        self._train, self._batch_size = train[order][data_slot::num_data_slots], batch_size
+        self._train = train[order][data_slot::num_data_slots]
+        self._batch_size = batch_size
         halves = (rows[int(validation_half == "report") :: 2] for rows in (held_out, old))
-        self._validation = [one[:: len(one) // VALIDATION_ROWS][:VALIDATION_ROWS] for one in halves]
+        self._validation = [
+            half[:: len(half) // VALIDATION_ROWS][:VALIDATION_ROWS] for half in halves
+        ]
 
     def train_dataloader(self) -> DataLoader[tuple[Tensor, ...]]:
         return DataLoader(TensorDataset(self._train), self._batch_size)

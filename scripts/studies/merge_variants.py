@@ -41,10 +41,11 @@ class NewtonSchulz(Levelled):
     bf16: bool = False
 
     def level(self, name: str, update: Tensor) -> Tensor:
-        def rounded(one: Tensor) -> Tensor:
-            return one.bfloat16().float() if self.bf16 else one
+        def rounded(tensor: Tensor) -> Tensor:
+            return tensor.bfloat16().float() if self.bf16 else tensor
 
-        (a, b, c), update = MUON, rounded(update)
+        (a, b, c) = MUON
+        update = rounded(update)
         for _ in range(self.iterations):
             gram = rounded(update @ update.T)
             update = rounded(a * update + rounded(b * gram + c * gram @ gram) @ update)

@@ -49,7 +49,8 @@ def launch(folder: Path, *settings: str) -> None:
 
 def write_tuned(file: Path, trials: Sequence[tuple[float, tuning.Point]]) -> None:
     """Put the best trial's settings into a method's file."""
-    (loss, best), config = trials[0], OmegaConf.load(file)
+    (loss, best) = trials[0]
+    config = OmegaConf.load(file)
     for name, value in {**tuning.METHODS[file.stem].fixed, **best}.items():
         OmegaConf.update(config, name, value)
     head = takewhile(lambda line: line.startswith("#"), file.read_text().splitlines(keepends=True))
@@ -67,10 +68,10 @@ def store(folder: Path, grid: Mapping[str, Sequence[str]]) -> None:
         if not (run / SUMMARY).is_file():
             raise SystemExit(f"nothing is stored: {run} has not ended. Let the stage `run` finish.")
     study = read_study(runs_in(folder), {"stored": None})
-    old, new = (pd.read_csv(one, dtype=str) for one in (file, io.StringIO(runs_csv(study))))
+    old, new = (pd.read_csv(source, dtype=str) for source in (file, io.StringIO(runs_csv(study))))
     for method, runs in new.groupby("method"):
         conditions = [GOOD] if method.startswith(ONE_MACHINE) else grid["condition"]
-        wanted = sorted((one, seed) for one in conditions for seed in grid["seed"])
+        wanted = sorted((condition, seed) for condition in conditions for seed in grid["seed"])
         if sorted(zip(runs.condition, runs.seed, strict=True)) != wanted:
             raise SystemExit(f"nothing is stored: runs of {method} are missing or differ.")
     pd.concat([old[~old.method.isin(new.method)], new[old.columns]]).to_csv(file, index=False)
@@ -92,8 +93,8 @@ def main() -> None:
         for method in given.methods:
             write_tuned(METHODS / f"{method}.yaml", tuning.trials_of(method, trials))
     if "run" in given.stages:
-        alone = [one for one in given.methods if one.startswith(ONE_MACHINE)]
-        others = [one for one in given.methods if one not in alone]
+        alone = [method for method in given.methods if method.startswith(ONE_MACHINE)]
+        others = [method for method in given.methods if method not in alone]
         jobs = f"hydra.launcher.n_jobs={given.jobs}"
         for methods, settings in ((alone, [f"condition={GOOD}"]), (others, [])):
             if methods:

@@ -52,7 +52,9 @@ def write_between(name: str, lines: list[str]) -> None:
 
     A page without them gets a new section.
     """
-    text, begin, end = PAGE.read_text(), f"<!-- results of {name} -->", f"<!-- end of {name} -->"
+    text = PAGE.read_text()
+    begin = f"<!-- results of {name} -->"
+    end = f"<!-- end of {name} -->"
     if begin not in text or end not in text:
         text += f"\n## {name}\n\n{begin}\n{end}\n"
     before, rest = text.split(begin)

@@ -46,7 +46,8 @@ class StoredRuns:
     """
 
     def __init__(self, file: Path, trains: bool = True) -> None:
-        self.file, self.trains = file, trains
+        self.file = file
+        self.trains = trains
         if not trains and not file.exists():
             print(f"{file} does not exist. Make the runs first, without --show.", file=sys.stderr)
         rows = map(json.loads, file.read_text().splitlines()) if file.exists() else ()

@@ -62,9 +62,11 @@ if TYPE_CHECKING:
 Gradients = dict[str, Tensor]  # by the canonical name of the parameter
 
 UNLUCKY = "3"  # the learner that is slow or fails
-OF_GROUPS, OWN_GROUP = "validation_loss_", "validation_loss_group_lightning"
+OF_GROUPS = "validation_loss_"
+OWN_GROUP = "validation_loss_group_lightning"
 REFERENCE = ("tokens", "equal")  # rule and condition of the fault-free runs
-DRAWS, SAMPLES = 12, 24
+DRAWS = 12
+SAMPLES = 24
 SKIPPED = 8  # first merges, while the inner learning rate still grows
 FIGURE = "bias_update.png"
 HEAD = (
@@ -113,9 +115,10 @@ def main() -> None:
     usual = _losses_of(groups[REFERENCE])
     rows = []
     for kind, group in groups.items():
-        share, one = share_of(merges[kind], UNLUCKY), moved[kind]
+        share = share_of(merges[kind], UNLUCKY)
+        movement = moved[kind]
         losses = (_losses_of(group) - usual).dropna()
-        lengths = (one.length, one.cosine, one.bias, one.spread)
+        lengths = (movement.length, movement.cosine, movement.bias, movement.spread)
         rows.append(BiasRow(*kind, share, *lengths, list(losses["own"]), list(losses["others"])))
     shutil.copyfile(draw_bias(rows, folder / FIGURE), RESULTS / FIGURE)
     command = "`python scripts/studies/study_bias.py MULTIRUN` "
@@ -124,7 +127,9 @@ def main() -> None:
 
 
 def _merges_of(group: Group) -> list[Merge]:
-    return [one for run in group.runs for one in merges_on(read_tape(run.folder / TAPE), SKIPPED)]
+    return [
+        merge for run in group.runs for merge in merges_on(read_tape(run.folder / TAPE), SKIPPED)
+    ]
 
 
 def _losses_of(group: Group) -> pd.DataFrame:
@@ -216,7 +221,8 @@ class _Draws(pl.Callback):
 
     def __init__(self, theta: Mapping[str, Tensor], steps: int) -> None:
         self.draws: list[list[Gradients]] = []
-        self._theta, self._steps = theta, steps
+        self._theta = theta
+        self._steps = steps
 
     def on_fit_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         load_theta(pl_module, self._theta)
@@ -226,7 +232,10 @@ class _Draws(pl.Callback):
     ) -> None:
         if not self.draws or len(self.draws[-1]) == self._steps:
             self.draws.append([])
-        own = {canonical_name(name): one.detach() for name, one in pl_module.named_parameters()}
+        own = {
+            canonical_name(name): parameter.detach()
+            for name, parameter in pl_module.named_parameters()
+        }
         gradients = {name: outer_gradient(self._theta[name], value) for name, value in own.items()}
         self.draws[-1].append(gradients)
         if len(self.draws[-1]) == self._steps:
@@ -294,7 +303,7 @@ def merges_on(tape: Iterable[Mapping[str, Any]], skip: int = 0) -> list[Merge]:
             part = Part(str(row["learner"]), row["steps"], row["weight"])
             parts[row["epoch"], row["round"], part.learner] = part
         elif row["event"] == "merge" and not (row["reanchor"] or row["last"]):
-            names = [(row["epoch"], row["round"], str(one)) for one in row["contributors"]]
+            names = [(row["epoch"], row["round"], str(learner)) for learner in row["contributors"]]
             found.append(tuple(parts[name] for name in names if parts[name].weight > 0))
     return [merge for merge in found[skip:] if merge]
 
@@ -302,7 +311,8 @@ def merges_on(tape: Iterable[Mapping[str, Any]], skip: int = 0) -> list[Merge]:
 def share_of(merges: Sequence[Merge], learner: str) -> float:
     """The learner's mean share of a merge's weight; 0 where it did not contribute."""
     shares = [
-        sum(one.weight for one in merge if one.learner == learner) / sum(o.weight for o in merge)
+        sum(contribution.weight for contribution in merge if contribution.learner == learner)
+        / sum(o.weight for o in merge)
         for merge in merges
     ]
     return sum(shares) / len(shares)
@@ -319,8 +329,10 @@ def merge_drawn(
     Args:
         gradients: for each learner its outer gradient after 1, 2, ... steps.
     """
-    chosen = [gradients[one.learner][one.steps - 1] for one in merge]
-    merged, *_ = merge_fragment(chosen, [one.weight for one in merge], rule, averaged)
+    chosen = [gradients[contribution.learner][contribution.steps - 1] for contribution in merge]
+    merged, *_ = merge_fragment(
+        chosen, [contribution.weight for contribution in merge], rule, averaged
+    )
     return torch.cat([computed(merged[name]).flatten() for name in sorted(merged)])
 
 
@@ -341,12 +353,13 @@ class Moments:
     def add(self, merged: Sequence[Tensor]) -> None:
         """Add all merges of the next draw."""
         self.means.append(torch.stack(list(merged)).mean(dim=0))
-        self.squares.append(sum(float(one.square().sum()) for one in merged) / len(merged))
+        self.squares.append(sum(float(tensor.square().sum()) for tensor in merged) / len(merged))
 
     def product(self, other: Moments) -> float:
         """Inner product of the two expected merges."""
         count = len(self.means)
-        ours, theirs = torch.stack(self.means).double(), torch.stack(other.means).double()
+        ours = torch.stack(self.means).double()
+        theirs = torch.stack(other.means).double()
         table = ours @ theirs.T
         return float((table.sum() - table.diagonal().sum()) / (count * (count - 1)))
 
@@ -379,12 +392,12 @@ def compare(kinds: Sequence[Moments], references: Sequence[Moments]) -> Moved:
     Raises:
         ValueError: there are too few draws to tell the reference's mean from noise.
     """
-    own = sum(one.product(one) for one in kinds)
-    reference = sum(one.product(one) for one in references)
+    own = sum(kind.product(kind) for kind in kinds)
+    reference = sum(reference.product(reference) for reference in references)
     both = sum(a.product(b) for a, b in zip(kinds, references, strict=True))
     if min(own, reference) <= 0:
         raise ValueError("draws is too small: the mean merge is lost in noise; draw more")
-    noise = max(0.0, sum(one.square for one in kinds) - own)
+    noise = max(0.0, sum(kind.square for kind in kinds) - own)
     apart = max(0.0, own + reference - 2 * both)
     return Moved(
         length=(own / reference) ** 0.5,
@@ -420,7 +433,12 @@ def measure_moves(
         kind: merges if len(merges) <= samples else Random(0).sample(merges, samples)
         for kind, merges in kinds.items()
     }
-    most = max(one.steps for merges in chosen.values() for merge in merges for one in merge)
+    most = max(
+        contribution.steps
+        for merges in chosen.values()
+        for merge in merges
+        for contribution in merge
+    )
     moments: dict[Hashable, list[Moments]] = {kind: [] for kind in kinds}
     for path in checkpoints:
         checkpoint = read_checkpoint(path)
@@ -435,7 +453,7 @@ def measure_moves(
             moments[kind].append(Moments())
             for number in range(draws):
                 own = {learner: found[number] for learner, found in drawn.items()}
-                moments[kind][-1].add([merge_drawn(one, own, rule, averaged) for one in merges])
+                moments[kind][-1].add([merge_drawn(merge, own, rule, averaged) for merge in merges])
     return {kind: compare(found, moments[reference]) for kind, found in moments.items()}
 
 

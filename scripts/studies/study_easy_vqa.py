@@ -21,8 +21,11 @@ import tokenizers
 import transformers
 from PIL import Image
 
-ENCODER, LAYERS, PIXELS = "facebook/dinov2-small", 4, 42  # nine tokens for a picture
-VALIDATION_PICTURES, BATCH = 50, 64
+ENCODER = "facebook/dinov2-small"
+LAYERS = 4
+PIXELS = 42  # nine tokens for a picture
+VALIDATION_PICTURES = 50
+BATCH = 64
 TEMPLATE = (
     "{% for message in messages %}"
     "{{ message.content }}{{ eos_token if message.role == 'assistant' else ' ' }}"
@@ -48,7 +51,9 @@ def read_questions(split: str) -> list[Question]:
 def write_conversations(file: Path, conversations: Sequence[Sequence[Question]]) -> None:
     with file.open("w") as lines:
         for questions in conversations:
-            texts = [{"user": one.text, "assistant": one.answer} for one in questions]
+            texts = [
+                {"user": question.text, "assistant": question.answer} for question in questions
+            ]
             print(json.dumps({"image": questions[0].picture, "texts": texts}), file=lines)
 
 
@@ -57,13 +62,15 @@ def write_data(folder: Path, questions: Sequence[Question]) -> None:
 
     Validation asks each question alone, because earlier answers give later ones away.
     """
-    by_picture, draw = defaultdict(list), random.Random(0)
-    for one in questions:
-        by_picture[one.picture].append(one)
+    by_picture = defaultdict(list)
+    draw = random.Random(0)
+    for question in questions:
+        by_picture[question.picture].append(question)
     conversations = [draw.sample(own, len(own)) for own in by_picture.values()]
-    held_out, trained = conversations[:VALIDATION_PICTURES], conversations[VALIDATION_PICTURES:]
+    held_out = conversations[:VALIDATION_PICTURES]
+    trained = conversations[VALIDATION_PICTURES:]
     write_conversations(folder / "train.jsonl", trained)
-    write_conversations(folder / "val.jsonl", [[one] for own in held_out for one in own])
+    write_conversations(folder / "val.jsonl", [[question] for own in held_out for question in own])
 
 
 def write_tokenizer(folder: Path, questions: Sequence[Question]) -> None:
@@ -71,7 +78,9 @@ def write_tokenizer(folder: Path, questions: Sequence[Question]) -> None:
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel(unk_token="<unk>"))
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     trainer = tokenizers.trainers.WordLevelTrainer(special_tokens=["<unk>", "<end>"])
-    words.train_from_iterator((f"{one.text} {one.answer}" for one in questions), trainer)
+    words.train_from_iterator(
+        (f"{question.text} {question.answer}" for question in questions), trainer
+    )
     transformers.PreTrainedTokenizerFast(
         tokenizer_object=words, unk_token="<unk>", eos_token="<end>", chat_template=TEMPLATE
     ).save_pretrained(folder)
@@ -102,29 +111,36 @@ def share_right(model: Any, processor: Any, questions: Sequence[Question]) -> fl
     for start in range(0, len(questions), BATCH):
         batch = questions[start : start + BATCH]
         chats = [
-            [{"role": "user", "content": [{"type": "image"}, {"type": "text", "text": one.text}]}]
-            for one in batch
+            [
+                {
+                    "role": "user",
+                    "content": [{"type": "image"}, {"type": "text", "text": question.text}],
+                }
+            ]
+            for question in batch
         ]
         prompts = processor.apply_chat_template(chats, add_generation_prompt=True)
-        images = [Image.open(one.picture).convert("RGB") for one in batch]
+        images = [Image.open(question.picture).convert("RGB") for question in batch]
         inputs = processor(images, prompts, padding=True, padding_side="left", return_tensors="pt")
         ids = model.generate(**inputs, max_new_tokens=4)[:, inputs["input_ids"].shape[1] :]
         written = processor.batch_decode(ids, skip_special_tokens=True)
-        right += sum(text.strip() == one.answer for text, one in zip(written, batch, strict=True))
+        right += sum(
+            text.strip() == question.answer for text, question in zip(written, batch, strict=True)
+        )
     return right / len(questions)
 
 
 def with_swapped_pictures(questions: Sequence[Question]) -> list[Question]:
-    pictures = sorted({one.picture for one in questions})
+    pictures = sorted({question.picture for question in questions})
     others = dict(zip(pictures, pictures[1:] + pictures[:1], strict=True))
-    return [one._replace(picture=others[one.picture]) for one in questions]
+    return [question._replace(picture=others[question.picture]) for question in questions]
 
 
 def share_guessed(trained: Sequence[Question], asked: Sequence[Question]) -> float:
     """Return the score of giving each question its most frequent answer in training."""
-    counts = Counter((one.text, one.answer) for one in trained)
+    counts = Counter((question.text, question.answer) for question in trained)
     guesses = dict(sorted(counts, key=counts.__getitem__))
-    return sum(guesses.get(one.text) == one.answer for one in asked) / len(asked)
+    return sum(guesses.get(question.text) == question.answer for question in asked) / len(asked)
 
 
 def score(export: Path) -> None:

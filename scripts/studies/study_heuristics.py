@@ -25,7 +25,8 @@ from tuning import RATE
 from dd_lightning.lab.report.study import markdown
 
 RESULTS = tuning.RESULTS.with_name("heuristic_runs.jsonl")
-PAGE, SEEDS = RESULTS_PAGE, (21, 22, 23)
+PAGE = RESULTS_PAGE
+SEEDS = (21, 22, 23)
 WITHOUT = "without"  # among a stored run's arguments: the heuristic that was patched out
 TASK: Overrides = {
     "experiment": "benchmark",

@@ -23,7 +23,8 @@ from dd_lightning.protocol.run_state import RoundBook
 from dd_lightning.syncer import list_checkpoints
 from dd_lightning.theta import load_parameters, load_theta
 
-AVERAGED, DECAY = 8, 0.7  # checkpoints, and what each weighs less than the one after it
+AVERAGED = 8  # checkpoints
+DECAY = 0.7  # the weight of each checkpoint, beside that of the next
 OUTER = "algorithm.outer"
 LAST_PHASE = "the last fifth with merges three times as often"
 IDEAS: dict[str, tuple[str, ...]] = {
@@ -67,9 +68,11 @@ class DelayedNesterov(torch.optim.Optimizer):
                     self._move(parameter, self.state[parameter], group)
 
     def _move(self, parameter: torch.Tensor, state: dict, group: dict) -> None:
-        gradient, every = parameter.grad, group["every"]
+        gradient = parameter.grad
+        every = group["every"]
         if not state:
-            state["momentum"], state["sum"] = torch.zeros_like(gradient), torch.zeros_like(gradient)
+            state["momentum"] = torch.zeros_like(gradient)
+            state["sum"] = torch.zeros_like(gradient)
             state["count"] = 0
         state["sum"] += gradient
         state["count"] += 1
@@ -83,7 +86,8 @@ class DelayedNesterov(torch.optim.Optimizer):
 class ShortLastPhase(RoundBook):
     """Rounds come three times as often from step 192 of 240 on."""
 
-    FROM_STEP, TIMES = 192, 3
+    FROM_STEP = 192
+    TIMES = 3
 
     def due(self, clock: int) -> bool:
         """Whether the next round's time has come."""
@@ -100,7 +104,8 @@ def averaged_loss(run: Path) -> float:
     weights = [DECAY**age for age in range(len(newest))]
     found = [load_parameters(path) for path in newest]
     average = {
-        name: sum(w * one[name] for w, one in zip(weights, found, strict=True)) / sum(weights)
+        name: sum(w * gradient[name] for w, gradient in zip(weights, found, strict=True))
+        / sum(weights)
         for name in found[0]
     }
     trained = load_trained(run)
@@ -128,7 +133,8 @@ def main() -> None:
 
 
 def show(idea: str, losses: list[float], base: float) -> None:
-    mean, spread = statistics.mean(losses), statistics.stdev(losses)
+    mean = statistics.mean(losses)
+    spread = statistics.stdev(losses)
     print(f"| {idea} | {mean:.4f} ± {spread:.4f} | {mean / base - 1:+.1%} |", flush=True)
 
 

@@ -47,7 +47,8 @@ def in_8_bits(entry: Entry, data: bytearray) -> Tensor:
 
     The second moment is quantized as a logarithm, since a small one must not become zero.
     """
-    tensor, codec = finite_tensor(entry, data), Int8Codec()
+    tensor = finite_tensor(entry, data)
+    codec = Int8Codec()
 
     def rounded(values: Tensor) -> Tensor:
         return codec.decode(codec.encode(values), values.shape, values.dtype)
@@ -77,7 +78,8 @@ class Arm:
         return f"chaos.faults=[{','.join(kills)}] {' '.join(links)} {self.settings}"
 
 
-PEER, WARM_UP = "algorithm.peer_state=always", "algorithm.peer_state=never"
+PEER = "algorithm.peer_state=always"
+WARM_UP = "algorithm.peer_state=never"
 ARMS = {
     "peer_state": Arm(settings=PEER),
     "state_in_8_bits": Arm(
@@ -125,7 +127,7 @@ def show(rows: list[Row]) -> None:
         losses = [row["loss"] for row in sorted(own, key=lambda row: row["seed"])]
         waits = [seconds for row in own for seconds in row["waits_s"]]
         cells = (
-            *(release, name, f"{fmean(losses):.3f}", ", ".join(f"{one:.3f}" for one in losses)),
+            *(release, name, f"{fmean(losses):.3f}", ", ".join(f"{loss:.3f}" for loss in losses)),
             f"{len(waits)} of {len(own) * len(ARMS[name].kills_s)}",
             f"{max(waits):.0f}" if waits else "",
         )

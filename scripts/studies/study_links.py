@@ -109,13 +109,13 @@ def measure(command: str, folder: Path) -> Row:
     began = time.process_time()
     config = compose(*command.split(), "hydra.mode=RUN")
     summary = simulate(config, folder)
-    start_s = next(one for one in read_tape(folder / TAPE) if one.get("state") == "training")[
+    start_s = next(row for row in read_tape(folder / TAPE) if row.get("state") == "training")[
         "first_step_started_s"
     ]
     row = {"loss": summary["loss"]["validation"], "start_s": start_s}
     row |= {"seconds": summary["seconds"] - start_s, "cpu_s": time.process_time() - began}
-    for name, one in summary["per_learner"].items():
-        row[f"merged_{name}"] = one["tokens_merged"] / one["tokens"]
+    for name, learner in summary["per_learner"].items():
+        row[f"merged_{name}"] = learner["tokens_merged"] / learner["tokens"]
     if config.task.data.group_losses:
         row["own_loss"] = summary["metrics"][f"validation_loss_group_{GROUPS[3]}"]
     return {name: round(value, 4) for name, value in row.items()}
@@ -125,9 +125,11 @@ class Runs:
     """Makes each run once, in a new folder below `folder`, and appends its figures to `file`."""
 
     def __init__(self, file: Path, folder: Path, seeds: Sequence[int]) -> None:
-        self._file, self._folder, self._seeds = file, folder, seeds
+        self._file = file
+        self._folder = folder
+        self._seeds = seeds
         lines = file.read_text().splitlines() if file.exists() else []
-        self._known = {one["launch"]: one["figures"] for one in map(json.loads, lines)}
+        self._known = {row["launch"]: row["figures"] for row in map(json.loads, lines)}
 
     def __call__(self, name: str, settings: str) -> list[Row]:
         """Return the figures of these settings for each seed."""
@@ -147,7 +149,8 @@ class Runs:
 
 def compare(runs: Runs, size: str, name: str, steps: int, extra: str) -> list[list[str]]:
     """Return an arm's rows of the table: one, and another for the loss on a site's own data."""
-    arm, (parameters, step_s) = ARMS[name], SIZES[size]
+    arm = ARMS[name]
+    (parameters, step_s) = SIZES[size]
     sync_every = decide({"outer": {}}, ["sync_every"], steps, 4)["sync_every"]
     needed = parameters * element_bytes(Int4Codec()) * BITS_PER_BYTE / (sync_every * step_s) / 1e6
     base = f"{COMMON} trainer.max_steps={steps} simulate.parameters={parameters:.0f}"
@@ -157,14 +160,14 @@ def compare(runs: Runs, size: str, name: str, steps: int, extra: str) -> list[li
     rows = runs(f"{size}-{name}", f"{base} learners=4 {arm.overrides(needed)}")
 
     def worst(key: str) -> float:
-        return max(one[key] / other[key] for one, other in zip(rows, without, strict=True))
+        return max(row[key] / other[key] for row, other in zip(rows, without, strict=True))
 
     def losses(key: str) -> list[str]:
-        means = its, high, low = [fmean(one[key] for one in of) for of in (rows, without, good)]
+        means = its, high, low = [fmean(row[key] for row in of) for of in (rows, without, good)]
         gain = f"{(high - its) / (high - low):.0%}" if high > low else "no gain"
         return [*(f"{mean:.3f}" for mean in means), gain, f"{worst(key) - 1:+.1%}"]
 
-    merged = min(one[f"merged_{site}"] for one in rows for site in range(4 - arm.weak, 4))
+    merged = min(row[f"merged_{site}"] for row in rows for site in range(4 - arm.weak, 4))
     rest = [f"{worst('seconds'):.3f}", f"{merged:.0%}", f"{rows[0]['start_s']:.0f}"]
     found = [[size, name, *losses("loss"), *rest]]
     if arm.has_own_data:

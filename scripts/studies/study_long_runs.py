@@ -111,7 +111,8 @@ def table(runs: StoredRuns, names: Collection[str], seeds: Sequence[int] = SEEDS
     """Return a row for each arm, beside the arm that it is compared with."""
     rows = []
     for name in names:
-        arm, losses = ARMS[name], losses_of(runs, name, seeds)
+        arm = ARMS[name]
+        losses = losses_of(runs, name, seeds)
         gap = gap_cell(losses, losses_of(runs, arm.beside, seeds)) if arm.beside else ""
         row = {"arm": f"`{name}`", "run": arm.title, "loss": seeds_cell(losses)}
         rows.append(row | {"beside": f"`{arm.beside}`" if arm.beside else "", "gap": gap})

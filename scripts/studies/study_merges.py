@@ -28,7 +28,8 @@ MERGES: dict[str, Overrides] = {
     "`whitened`": {"algorithm.merge": "whitened"},
     "`rda`": {"algorithm.merge": "rda"},
 }
-MUON_RATES, MUON_STEPS = (0.016, 0.008), 720
+MUON_RATES = (0.016, 0.008)
+MUON_STEPS = 720
 MUON_ARMS: dict[str, Overrides] = {
     "one plain Trainer": PLAIN,
     "data-parallel": {**PLAIN, "task.data.batch_size": 16},

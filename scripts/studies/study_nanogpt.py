@@ -167,7 +167,7 @@ def rates(runs: StoredRuns) -> str:
             row = {"run": f"{title}, {arm.title}"}
             for rate in tuning.SPACE[RATE]:
                 loss = runs.loss(settings_of(optimizer, name) | {RATE: rate, "seed": TUNING_SEED})
-                bold = "**" * (rate == best)
+                bold = "**" if rate == best else ""
                 row[str(rate)] = "" if loss is None else f"{bold}{loss:.3f}{bold}"
             rows.append(row)
     used = {column for row in rows for column in row if row[column]}

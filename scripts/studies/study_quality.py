@@ -76,10 +76,12 @@ class Arm:
 
     def overrides(self, task: Task, rate: float, seed: int) -> Overrides:
         """Return the run's settings. Data-parallel training is one process with the whole batch."""
-        shares, learners = (4 if self.learners == 1 else self.learners), self.learners
+        shares = 4 if self.learners == 1 else self.learners
+        learners = self.learners
         found = {**task.settings, "mode": "simulate", "seed": seed}
         if self.merge is None:
-            shares, learners = shares // learners, 1
+            shares = shares // learners
+            learners = 1
             found["algorithm"] = "data_parallel"
         elif self.merge:
             found["algorithm.merge"] = self.merge
@@ -95,7 +97,9 @@ class Arm:
         }
 
 
-ALONE, DATA_PARALLEL, DATA_PARALLEL_MUON = Arm(1, merge=None), Arm(merge=None), Arm(4, "muon", None)
+ALONE = Arm(1, merge=None)
+DATA_PARALLEL = Arm(merge=None)
+DATA_PARALLEL_MUON = Arm(4, "muon", None)
 ARMS = {
     "one learner alone": ALONE,
     "4 learners, merge=rda": Arm(merge="rda"),
@@ -122,8 +126,8 @@ class Study:
         for _ in range(MOST_DOUBLINGS):
             for other in (rate / 2, rate * 2):
                 here, there = (
-                    self.runs.loss(arm.overrides(self.task, one, TUNING_SEED))
-                    for one in (rate, other)
+                    self.runs.loss(arm.overrides(self.task, tried, TUNING_SEED))
+                    for tried in (rate, other)
                 )
                 if here is None or there is None:
                     return None
@@ -147,7 +151,8 @@ class Study:
 
     def gaps(self, arm: Arm, baseline: Arm = DATA_PARALLEL) -> list[float]:
         """Return the percent by which the arm ends above the baseline, for each seed of both."""
-        ours, theirs = self.losses(arm), self.losses(baseline)
+        ours = self.losses(arm)
+        theirs = self.losses(baseline)
         return [100 * (ours[seed] / theirs[seed] - 1) for seed in ours if seed in theirs]
 
     def times_sooner(self, arm: Arm) -> list[str]:
@@ -219,7 +224,8 @@ def parser_of(description: str | None) -> argparse.ArgumentParser:
 
 
 def main() -> None:
-    parser, names = parser_of(__doc__), ["text", *OTHER_TASKS]
+    parser = parser_of(__doc__)
+    names = ["text", *OTHER_TASKS]
     parser.add_argument("--tasks", nargs="+", choices=names, default=names)
     parser.add_argument("--size", choices=list(SIZES), default="165k", help="of the text model")
     options = parser.parse_args()

@@ -19,7 +19,8 @@ from stored_runs import Overrides, StoredRuns
 from dd_lightning.lab.report import study
 
 RESULTS = Path(__file__).resolve().parents[2] / "docs" / "results" / "merge_runs.jsonl"
-STEPS, TUNING_SEED = 180, 11
+STEPS = 180
+TUNING_SEED = 11
 RATES = (0.004, 0.008, 0.016, 0.032, 0.064)
 DIVISORS = (1, 32)
 PLAIN: Overrides = {"learners": 1, "algorithm": "data_parallel"}  # one Trainer, and no syncer

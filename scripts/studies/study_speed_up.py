@@ -31,7 +31,10 @@ from dd_lightning.lab.report.stored_rows import benchmark_file
 from dd_lightning.lab.report.study import markdown
 
 RESULTS = tuning.RESULTS.with_name("speed_up_runs.jsonl")
-MACHINES, BATCH_SIZE, STEPS, STEP_S = (2, 4, 8, 16), 8, 480, 0.25
+MACHINES = (2, 4, 8, 16)
+BATCH_SIZE = 8
+STEPS = 480
+STEP_S = 0.25
 LEARNERS, DATA_PARALLEL = LABELS = "learners", "data-parallel"
 COMMON = {"experiment": "benchmark", "condition": "good_links", "evaluate.points": 0}
 COLUMNS = ["seed", "rate", "validation_loss", "training_seconds"]
@@ -53,11 +56,9 @@ class Arm:
     def measure(self, folder: Path, seeds: Sequence[int], trains: bool) -> pd.DataFrame:
         """Return a row for each seed whose run is stored or made."""
         trials = StoredRuns(folder / tuning.RESULTS.name, trains)
-        runs, given, rows = (
-            TimedRuns(folder / RESULTS.name, trains),
-            {**COMMON, **self.settings},
-            [],
-        )
+        runs = TimedRuns(folder / RESULTS.name, trains)
+        given = {**COMMON, **self.settings}
+        rows = []
         found = tuning.search(lambda at: trials.loss(given | tuning.TUNING | at), {RATE: self.rate})
         for seed in seeds if found else ():
             best = {**found[0][1], **self.after_tuning}
@@ -104,7 +105,7 @@ _OCEANS = {"network": "three_continents", "simulate.parameters": 1e9, "simulate.
 PARTS = {
     "short": Part(
         "one data centre",
-        {(count, one): Arm(_muon(one, count), 0.064) for count in MACHINES for one in LABELS}
+        {(count, label): Arm(_muon(label, count), 0.064) for count in MACHINES for label in LABELS}
         | {(4, LEARNERS): Arm(_FOUR, 0.064, {"learners": 4})}
         # Two rates tie in the search, and the rival gets the one that does better when measured.
         | {(8, DATA_PARALLEL): Arm(_muon(DATA_PARALLEL, 8), 0.064, {RATE: 0.064})},
@@ -148,7 +149,8 @@ def measure(
     for name in parts:
         part = PARTS[name]
         lengths = [arm.measure(folder, seeds, trains) for arm in part.one_machine]
-        alone = pd.concat([*lengths, *[one_machine_in(benchmark_file())] * part.has_muon])
+        of_benchmark = [one_machine_in(benchmark_file())] if part.has_muon else []
+        alone = pd.concat([*lengths, *of_benchmark])
         alone["training_seconds"] *= part.step_s / STEP_S
         for (count, method), arm in part.arms.items():
             if count in machines and len(runs := arm.measure(folder, seeds, trains)):

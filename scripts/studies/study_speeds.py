@@ -46,13 +46,13 @@ def measure(command: str) -> dict[str, float]:
 
 def ratios(rows: Rows, base: Rows, name: str) -> list[float]:
     """Return a measure relative to that of `base`, seed by seed."""
-    return [one[name] / other[name] for one, other in zip(rows, base, strict=True)]
+    return [row[name] / other[name] for row, other in zip(rows, base, strict=True)]
 
 
 def loss_change(rows: Rows, base: Rows) -> str:
     """Return the mean loss, its mean change and that of the worst seed, as cells of a table."""
-    changes = [100 * (one - 1) for one in ratios(rows, base, "loss")]
-    loss = fmean(one["loss"] for one in rows)
+    changes = [100 * (ratio - 1) for ratio in ratios(rows, base, "loss")]
+    loss = fmean(row["loss"] for row in rows)
     return f"{loss:.3f} | {fmean(changes):+.1f} % | {max(changes):+.1f} %"
 
 
@@ -65,7 +65,8 @@ def stragglers(runs: Callable[[str], Rows]) -> list[str]:
         for name, (alone, added) in ADDED.items():
             base = runs(f"{settings} learners={alone}")
             rows = runs(f"{settings} {added.replace('LATE', f'{0.6 * 0.05 * steps:g}')}")
-            time, share = max(ratios(rows, base, "seconds")), min(one["share"] for one in rows)
+            time = max(ratios(rows, base, "seconds"))
+            share = min(row["share"] for row in rows)
             cells = f"{time:.2f} | {loss_change(rows, base)} | {100 * share:.0f} %"
             lines.append(f"| {task}, {steps} steps | {name} | {cells} |")
     return lines
@@ -76,7 +77,7 @@ def borrowed(runs: Callable[[str], Rows]) -> list[str]:
     lines = ["| learners | time | the paper's | loss | change | worst seed |", "|---" * 6 + "|"]
     base: Rows = []
     for learners, published in PAPER.items():
-        joins = ",".join(f"{one}:10" for one in range(4, learners))
+        joins = ",".join(f"{learner}:10" for learner in range(4, learners))
         rows = runs(f"{TEXT} {BORROWED} simulate.joins={{{joins}}}")
         base = base or rows
         time = fmean(ratios(rows, base, "seconds"))
@@ -92,7 +93,7 @@ def main() -> None:
 
     def runs(settings: str) -> Rows:
         commands = [f"{COMMON} {settings} seed={seed}" for seed in SEEDS]
-        for command in (one for one in commands if one not in known):
+        for command in (command for command in commands if command not in known):
             known[command] = measure(command)
             if file:
                 file.write_text(json.dumps(known, indent=0))

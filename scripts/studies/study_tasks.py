@@ -27,14 +27,25 @@ from dd_lightning.lab.report.study import markdown
 
 RESULTS = tuning.RESULTS.with_name("task_runs.jsonl")
 PAGE = RESULTS_PAGE
-PHOTOS, TEXTS = Path("data/fashion_mnist"), Path("data/fine_tuning")
-PAIRS, PAIR_COUNT, HELD_OUT = Path("data/fashion_pairs"), 5000, 400  # the last of each half
+PHOTOS = Path("data/fashion_mnist")
+TEXTS = Path("data/fine_tuning")
+PAIRS = Path("data/fashion_pairs")
+PAIR_COUNT = 5000
+HELD_OUT = 400  # the last of each half
 GARMENTS = "top trouser pullover dress coat sandal shirt sneaker bag boot"  # by their labels
-PHOTO_COUNT, OLD_DOCUMENTS, LEAST_CHARACTERS = 20_000, 8, 500_000
-MACHINES, STEP_S, MODEL = 4, 0.25, "EleutherAI/pythia-14m"
+PHOTO_COUNT = 20_000
+OLD_DOCUMENTS = 8
+LEAST_CHARACTERS = 500_000
+MACHINES = 4
+STEP_S = 0.25
+MODEL = "EleutherAI/pythia-14m"
 RATES = tuple(0.001 * 2.0**power for power in range(-7, 8))
-ALONE, LEARNERS, KILLS, RDA = "one machine", "four learners", "with kills", "`merge=rda`"
-DATA_PARALLEL, NO_MOMENTUM = "data-parallel", "`outer.momentum=0`"
+ALONE = "one machine"
+LEARNERS = "four learners"
+KILLS = "with kills"
+RDA = "`merge=rda`"
+DATA_PARALLEL = "data-parallel"
+NO_MOMENTUM = "`outer.momentum=0`"
 
 
 @dataclass(frozen=True)
@@ -63,7 +74,10 @@ class Task:
         own = {
             "task.module.lr" if self.is_own else tuning.RATE: rate,
             "task.data.batch_size": self.batch_size * (MACHINES if arm == DATA_PARALLEL else 1),
-            **{f"task.data.{name}": one.format(half=half) for name, one in self.held_out.items()},
+            **{
+                f"task.data.{name}": pattern.format(half=half)
+                for name, pattern in self.held_out.items()
+            },
             **self.settings,
         }
         if self.is_own:
@@ -78,7 +92,8 @@ class Task:
     def _kills(self) -> Overrides:
         """Three learners are killed once each, and are away for a twelfth of the run."""
         faults = (
-            f"{{kind:kill,target:{one},at_step:{(one + 1) * self.steps // 4}}}" for one in range(3)
+            f"{{kind:kill,target:{learner},at_step:{(learner + 1) * self.steps // 4}}}"
+            for learner in range(3)
         )
         return {
             "chaos": "plan",
@@ -153,13 +168,14 @@ class MetricRuns(StoredRuns):
     def measure(self, command: str) -> dict[str, Any]:
         summary = stored_runs.summary_of(command)
         figures = {"loss": stored_runs.loss_in(summary), **summary["metrics"]}
-        figures |= {"joins": sum(one["joins"] for one in summary["per_learner"].values())}
+        figures |= {"joins": sum(learner["joins"] for learner in summary["per_learner"].values())}
         return {name: round(value, 4) for name, value in figures.items() if value is not None}
 
 
 def measure(runs: StoredRuns, task: Task, arm: str, seeds: Sequence[int]) -> pd.DataFrame:
     """Return the rate and the metrics of each seed. Kills do not change the learners' rate."""
-    tuned, rows = LEARNERS if arm == KILLS else arm, []
+    tuned = LEARNERS if arm == KILLS else arm
+    rows = []
     if trials := tuning.search(
         lambda point: runs.loss(task.run(tuned, point["rate"], TUNING_SEED)),
         {"rate": task.rate},
@@ -246,7 +262,7 @@ def write_texts(source: Path | None, folder: Path) -> None:
         )
     (folder / NEW_TEXT).write_text(source.read_text())
     addresses = islice(sotu_documents(), OLD_DOCUMENTS)
-    (folder / OLD_TEXT).write_bytes(b"\n\n".join(one.text for one in addresses))
+    (folder / OLD_TEXT).write_bytes(b"\n\n".join(address.text for address in addresses))
 
 
 def prepare(folder: Path, write: Callable[[Any, Path], None], source: Path | None) -> None:

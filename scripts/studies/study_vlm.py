@@ -25,9 +25,13 @@ import pyarrow.parquet as pq
 import transformers
 from PIL import Image
 
-VISION, LANGUAGE = "facebook/dinov2-small", "EleutherAI/pythia-14m"
+VISION = "facebook/dinov2-small"
+LANGUAGE = "EleutherAI/pythia-14m"
 PIXELS = 56  # 16 tokens an image
-SHARDS, TRAINED, HELD_OUT, BATCH = 4, 8000, 400, 50
+SHARDS = 4
+TRAINED = 8000
+HELD_OUT = 400
+BATCH = 50
 ARTICLES = {  # in the order of the labels, each with its place
     "A top.": "On the body.",
     "Trousers.": "On the legs.",
@@ -54,12 +58,13 @@ def read_photos(folder: Path, split: str, count: int) -> tuple[list[Image.Image]
     pixels = gzip.decompress((folder / f"{split}-images-idx3-ubyte.gz").read_bytes())[16:]
     labels = gzip.decompress((folder / f"{split}-labels-idx1-ubyte.gz").read_bytes())[8:]
     photos = np.frombuffer(pixels, np.uint8).reshape(-1, 28, 28)[:count]
-    return [Image.fromarray(one).convert("RGB") for one in photos], list(labels[:count])
+    return [Image.fromarray(photo).convert("RGB") for photo in photos], list(labels[:count])
 
 
 def write_questions(folder: Path, photos: list[Image.Image], labels: list[int]) -> None:
     """A row for each photo, with both questions in a random order."""
-    rows, draw = [], random.Random(0)
+    rows = []
+    draw = random.Random(0)
     for photo, label in zip(photos, labels, strict=True):
         photo.save(png := io.BytesIO(), "PNG")
         texts = [
@@ -84,12 +89,13 @@ def ask(model: Any, processor: Any, question: str, photos: list[Image.Image]) ->
     """The answer for each photo."""
     content = [{"type": "image"}, {"type": "text", "text": question}]
     messages = [{"role": "user", "content": content}]
-    prompt, answers = processor.apply_chat_template(messages, add_generation_prompt=True), []
+    prompt = processor.apply_chat_template(messages, add_generation_prompt=True)
+    answers = []
     for start in range(0, len(photos), BATCH):
         batch = photos[start : start + BATCH]
         inputs = processor(batch, [prompt] * len(batch), return_tensors="pt")
         ids = model.generate(**inputs, max_new_tokens=8)[:, inputs["input_ids"].shape[1] :]
-        answers += [one.strip() for one in processor.batch_decode(ids, skip_special_tokens=True)]
+        answers += [text.strip() for text in processor.batch_decode(ids, skip_special_tokens=True)]
     return answers
 
 

@@ -8,7 +8,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
-COLUMNS, WIDTH, BATCH_SIZE = 10, 64, 32
+COLUMNS = 10
+WIDTH = 64
+BATCH_SIZE = 32
 
 
 class TabularModule(pl.LightningModule):
@@ -33,7 +35,8 @@ class TabularModule(pl.LightningModule):
 class TabularData(pl.LightningDataModule):
     def __init__(self, seed: int, data_slot: int = 0, num_data_slots: int = 1) -> None:
         super().__init__()
-        self.seed, self.data_slot = seed, data_slot
+        self.seed = seed
+        self.data_slot = data_slot
 
     def train_dataloader(self) -> DataLoader[tuple[Tensor, ...]]:
         return DataLoader(_rows(32768, 1 + 1000 * self.seed + self.data_slot), BATCH_SIZE)

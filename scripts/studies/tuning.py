@@ -11,8 +11,10 @@ from stored_runs import Overrides, StoredRuns
 RESULTS = Path(__file__).resolve().parents[2] / "docs" / "results" / "tuning_runs.jsonl"
 TRIALS = 8
 TUNING = {"condition": "good_links", "seed": 11, "task.data.validation_half": "tune"}
-RATE, MUON_MOMENTUM = "task.module.optimizer.lr", "task.module.optimizer.muon_momentum"
-OUTER_RATE, OUTER_MOMENTUM = "algorithm.outer.lr", "algorithm.outer.momentum"
+RATE = "task.module.optimizer.lr"
+MUON_MOMENTUM = "task.module.optimizer.muon_momentum"
+OUTER_RATE = "algorithm.outer.lr"
+OUTER_MOMENTUM = "algorithm.outer.momentum"
 SPACE: dict[str, Sequence[float]] = {
     RATE: (0.00025, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256),
     OUTER_RATE: (0.2, 0.3, 0.45, 0.67, 1.0, 1.5, 2.25, 3.4),
@@ -35,12 +37,13 @@ def search(
     trials begins with the same ones, so it can continue from stored runs.
     """
     found: list[tuple[float, Point]] = []
-    names, point = list(start), start
+    names = list(start)
+    point = start
     for _ in range(trials):
         if (loss := loss_at(point)) is None:
             return []
         found = sorted([*found, (loss, point)], key=lambda trial: trial[0])
-        tried = [one for _, one in found]
+        tried = [point for _, point in found]
         untried = [
             (name, neighbour)
             for name in names
@@ -50,14 +53,18 @@ def search(
         if not untried:
             break
         # values that a setting has not had yet come before those that have lost elsewhere
-        name, point = min(untried, key=lambda n: any(one[n[0]] == n[1][n[0]] for one in tried))
+        name, point = min(untried, key=lambda n: any(trial[n[0]] == n[1][n[0]] for trial in tried))
         names.append(names.pop(names.index(name)))
     return found
 
 
 def _neighbours(point: Point, name: str, values: Sequence[float]) -> Iterator[Point]:
     place = values.index(point[name])
-    return (point | {name: values[one]} for one in (place + 1, place - 1) if 0 <= one < len(values))
+    return (
+        point | {name: values[neighbour]}
+        for neighbour in (place + 1, place - 1)
+        if 0 <= neighbour < len(values)
+    )
 
 
 @dataclass(frozen=True)
@@ -70,7 +77,8 @@ class Method:
 
 # The rivals' outer step starts at one for a short run: the papers' suit far longer runs.
 OUTER = {OUTER_RATE: 0.67, OUTER_MOMENTUM: 0.44}
-ADAMW, MUON = {RATE: 0.008}, {RATE: 0.032, MUON_MOMENTUM: 0.8}
+ADAMW = {RATE: 0.008}
+MUON = {RATE: 0.032, MUON_MOMENTUM: 0.8}
 LOW_DECAY = {"task.module.optimizer.weight_decay": 0.025}  # a quarter of the task's
 _SAME_H: dict[str, object] = {"algorithm.sync_every": 12}
 _STREAMED = _SAME_H | {"algorithm.fragments": 12}  # their presets have 4 bits already

@@ -21,7 +21,8 @@ PAIRS = (
     *(("prompt", "completion"), ("prompt", "response"), ("instruction", "output")),
     *(("instruction", "response"), ("question", "answer"), ("question", "response")),
 )
-_SYSTEM, _CONTEXT = ("system", "system_prompt"), ("input", "context")
+_SYSTEM = ("system", "system_prompt")
+_CONTEXT = ("input", "context")
 _ROLES = {
     **dict.fromkeys(("user", "human", "prompter"), "user"),
     **dict.fromkeys(("assistant", "gpt", "chatgpt", "bing", "bard", "model", "bot"), "assistant"),
@@ -75,11 +76,11 @@ def read_messages(row: Mapping[str, Any]) -> Messages:
     else:
         turns = _turns_of_pair(row, *columns[:2])
     messages = [message for turn in turns for message in _messages(in_lower_case(turn))]
-    answers = (one for one in messages if one["role"] == "assistant")
-    if not any(text_of(one).strip() or one.get("tool_calls") for one in answers):
+    answers = (message for message in messages if message["role"] == "assistant")
+    if not any(text_of(answer).strip() or answer.get("tool_calls") for answer in answers):
         raise BadSample("conversation without an answer")
     for role, what in (("user", "question"), ("assistant", "answer")):
-        if any(one["role"] == role and _is_blank(one) for one in messages):
+        if any(message["role"] == role and _is_blank(message) for message in messages):
             raise BadSample(f"conversation with an empty {what}")
     if system := next(filter(None, map(row.get, _SYSTEM)), None):
         first = {"role": "system", "content": _parts(system)}
@@ -92,22 +93,24 @@ def read_messages(row: Mapping[str, Any]) -> Messages:
 
 def check_question(messages: Messages) -> None:
     """Raise BadSample unless some answer follows a turn of the user."""
-    roles = [one["role"] for one in messages]
+    roles = [message["role"] for message in messages]
     if "user" not in roles or "assistant" not in roles[roles.index("user") :]:
         raise BadSample("conversation without a question")
 
 
 def image_parts(messages: Messages) -> list[dict[str, Any]]:
     """Return the messages' image parts. A part that names its own file has the path in `image`."""
-    return [part for one in messages for part in one["content"] if part["type"] == "image"]
+    return [part for message in messages for part in message["content"] if part["type"] == "image"]
 
 
 def with_images(messages: Messages, count: int) -> Messages:
     """Give a conversation one part for each of its images: at its `<image>` marks, or else at the
     start of the first question. Raises BadSample where marks and images differ in number."""
-    marked = [{**one, "content": list(_split_at_marks(one["content"]))} for one in messages]
+    marked = [
+        {**message, "content": list(_split_at_marks(message["content"]))} for message in messages
+    ]
     if not (marks := len(image_parts(marked))):
-        first = next(one for one in marked if one["role"] != "system")
+        first = next(message for message in marked if message["role"] != "system")
         if first["role"] != "user" and count:
             marked.insert(marked.index(first), first := {"role": "user", "content": []})
         first["content"][:0] = [{"type": "image"} for _ in range(count)]
@@ -159,14 +162,14 @@ def _parsed(cell: Any) -> list[Any]:
     cell = _from_json(cell)
     if cell is None or (isinstance(cell, str) and not cell.strip()):
         return []
-    return [_from_json(one) for one in cell] if isinstance(cell, list) else [cell]
+    return [_from_json(item) for item in cell] if isinstance(cell, list) else [cell]
 
 
 def _objects(row: Mapping[str, Any], names: tuple[str, ...]) -> list[dict[str, Any]]:
     """Return the JSON objects in the first non-empty column among `names`. Raises BadSample."""
     for name in names:
         if found := _parsed(row.get(name)):
-            if not all(isinstance(one, dict) for one in found):
+            if not all(isinstance(item, dict) for item in found):
                 raise BadSample(f"`{name}` is no list of JSON objects")
             return found
     return []
@@ -181,12 +184,14 @@ def _call(call: dict[str, Any]) -> dict[str, Any]:
 
 def _turns(cell: Any) -> list[Any]:
     cell = _from_json(cell)
-    if isinstance(cell, Mapping) and all(isinstance(one, list) for one in cell.values()):
+    if isinstance(cell, Mapping) and all(isinstance(column, list) for column in cell.values()):
         # `datasets` stores a Sequence of objects as an object of lists
-        cell = [dict(zip(cell, one, strict=True)) for one in zip(*cell.values(), strict=False)]
-    if isinstance(cell, list) and all(isinstance(one, str) for one in cell):
+        cell = [
+            dict(zip(cell, values, strict=True)) for values in zip(*cell.values(), strict=False)
+        ]
+    if isinstance(cell, list) and all(isinstance(item, str) for item in cell):
         with suppress(ValueError, RecursionError):  # and turns of differing shapes as JSON
-            cell = [json.loads(one) for one in cell]
+            cell = [json.loads(item) for item in cell]
     if not (isinstance(cell, list) and all(isinstance(turn, Mapping) for turn in cell)):
         raise Unfit("no conversation", "needed is a list of turns, as {role: ..., content: ...}")
     return cell

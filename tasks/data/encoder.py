@@ -42,9 +42,11 @@ class DocumentEncoder:
             backend.no_truncation()
             backend.no_padding()
         self.backend = backend
-        ends = [getattr(tokenizer, name, None) for name in ("eos_token_id", "sep_token_id")]
-        ends += [backend.token_to_id(token) for token in END_TOKENS if self._is_fast]
-        if (end := next((one for one in ends if one is not None), None)) is None:
+        candidates = [getattr(tokenizer, name, None) for name in ("eos_token_id", "sep_token_id")]
+        if self._is_fast:
+            candidates += map(backend.token_to_id, END_TOKENS)
+        end = next((token for token in candidates if token is not None), None)
+        if end is None:
             raise SettingError(
                 "the tokenizer has no token that ends a document: give it an eos_token, or one of "
                 f"{END_TOKENS[:-1]}"
@@ -54,6 +56,7 @@ class DocumentEncoder:
         unknown = getattr(tokenizer, "unk_token_id", None)
         if unknown is None and self._is_fast:
             unknown = backend.token_to_id(getattr(backend.model, "unk_token", None) or "<unk>")
+        # GPT-2 names its end token as the unknown one, although it knows every byte.
         self.unknown: int | None = None if unknown == end else unknown
 
     def __call__(self, texts: list[str]) -> list[list[int]]:
@@ -73,28 +76,39 @@ class DocumentEncoder:
         return [next(rows) if len(text) <= 2 * PIECE else self._long(text) for text in texts]
 
     def _long(self, text: str) -> np.ndarray:
-        bare, marked = self._bare("a"), self(["a"])[0]
-        at = next(at for at in range(len(marked)) if marked[at : at + len(bare)] == bare)
-        parts = itertools.chain([marked[:at]], self._pieces(text), [marked[at + len(bare) :]])
+        # A probe shows which special tokens come before and after a document's own.
+        bare = self._bare("a")
+        marked = self(["a"])[0]
+        start = next(at for at in range(len(marked)) if marked[at : at + len(bare)] == bare)
+        before = marked[:start]
+        after = marked[start + len(bare) :]
+        parts = itertools.chain([before], self._pieces(text), [after])
         return np.concatenate([np.array(ids, np.int32) for ids in parts])
 
     def _pieces(self, text: str) -> Iterator[list[int]]:
         """Split a text where no token spans the cut, so that the pieces give the same ids."""
-        start, context = 0, ""
+        start = 0
+        context = ""
         while start < len(text):
             near = start + PIECE
-            words = (found.start() for found in _WORD_END.finditer(text, near, near + PIECE))
-            places = (*itertools.islice(words, 8), *range(near, near + 32))
+            word_ends = (found.start() for found in _WORD_END.finditer(text, near, near + PIECE))
+            # Text without spaces, such as Chinese, may have no end of a word nearby.
+            places = (*itertools.islice(word_ends, 8), *range(near, near + 32))
             cut = next((at for at in places if self._is_border(text, at)), None)
             end = near if cut is None else cut
-            yield self._bare(context + text[start:end])[len(self._bare(context)) :]
-            start, context = end, "" if cut is None else text[end - CONTEXT : end]
+            # Without the context, a tokenizer would mark the piece's first word as a text's first.
+            with_context = self._bare(context + text[start:end])
+            yield with_context[len(self._bare(context)) :]
+            start = end
+            context = "" if cut is None else text[end - CONTEXT : end]
 
     def _is_border(self, text: str, at: int) -> bool:
+        """Return whether the tokens before a place stay the same when the text goes on."""
         before = self._bare(text[at - CONTEXT : at])
         return self._bare(text[at - CONTEXT : at + CONTEXT])[: len(before)] == before
 
     def _bare(self, text: str) -> list[int]:
+        """Return a text's ids without special tokens."""
         if self._is_fast:
             return list(self.backend.encode_batch_fast([text], add_special_tokens=False)[0].ids)
         return list(self.backend(text, add_special_tokens=False, verbose=False)["input_ids"])

@@ -147,7 +147,8 @@ def with_sizes(files: Sequence[File]) -> list[File]:
     ]
     if not unknown:
         return list(files)
-    sizes, progress = {}, ProgressLog("asking for sizes", "files", len(unknown))
+    sizes = {}
+    progress = ProgressLog("asking for sizes", "files", len(unknown))
     with ThreadPoolExecutor(PARALLEL_REQUESTS) as pool:
         for url, info in zip(unknown, pool.map(fetch.file_info, unknown), strict=True):
             sizes[url] = info["size"]
@@ -164,7 +165,8 @@ def spread(items: Sequence[T], count: int) -> list[T]:
 
 def estimate_bytes(files: Sequence[File]) -> int:
     """Return the files' total size. Unknown sizes are estimated from a few files of each suffix."""
-    total, unknown = sum(file.size or 0 for file in files), defaultdict(list)
+    total = sum(file.size or 0 for file in files)
+    unknown = defaultdict(list)
     for file in files:
         if file.size is None and not file.url.startswith(fetch.PIPE):
             unknown[os.path.splitext(file.name)[1]].append(file.url)
@@ -194,7 +196,8 @@ def by_role(files: Sequence[File], account: Account) -> Roles:
         found[role or TRAIN].append(file)
     keep(found[TEST], [], "a test set", account)
     held_out = {file.identity for file in found[TEST] + found[VALIDATION]}
-    roles, seen = Roles([], found[VALIDATION], found[TEST]), set()
+    roles = Roles([], found[VALIDATION], found[TEST])
+    seen = set()
     for file in found[TRAIN]:
         if file.identity in held_out:
             account.note("left_out", "a link to what is held out", file.name)
@@ -216,7 +219,8 @@ def role_of(file: File, beside_train: bool) -> str | None:
         beside_train: other files are named for training. Among notes, `blood_test.txt` is no test
             set; beside `wiki.train.txt`, `wiki.test.txt` is.
     """
-    role, name = next(filter(None, file.splits), None), file.name.rpartition("/")[2]
+    role = next(filter(None, file.splits), None)
+    name = file.name.rpartition("/")[2]
     if role in (VALIDATION, TEST) or file.has_suffix(*IMAGE_SUFFIXES):
         return role
     if role == TRAIN:
@@ -291,7 +295,8 @@ def _on_disk(path: str, setting: str) -> Iterator[File]:
     root = path  # as far as it exists it is no pattern, whatever characters it has
     while not os.path.isdir(root):
         root = os.path.dirname(root)
-    pattern, root = os.path.relpath(path, root), os.path.join(root, "")
+    pattern = os.path.relpath(path, root)
+    root = os.path.join(root, "")
     seen: set[str] = set()
     try:
         for name in sorted(glob.glob(pattern, root_dir=root, recursive=True)):
@@ -351,7 +356,7 @@ def _on_server(url: str) -> Iterator[File]:
         return
     root = address.partition("*")[0].rpartition("/")[0] if "*" in address else address.rstrip("/")
     wanted = unquote(address.removeprefix(root)).strip("/") or "**"
-    matches = [re.compile(glob_translate(one)).match for one in (wanted, f"{wanted}/**")]
+    matches = [re.compile(glob_translate(pattern)).match for pattern in (wanted, f"{wanted}/**")]
     for found in _index(root + "/", MAX_HTTP_DEPTH):
         name = unquote(found.removeprefix(root + "/"))
         if any(match(name) for match in matches):

@@ -56,19 +56,28 @@ class ImageFinder:
         for root in [self._root] if self._root is not None else self._roots(path):
             with suppress(BadSample):
                 url = f"{root}/{path}" if is_url(root) else os.path.join(root, path)
-                image, self._root = read_file(url, "no such image"), root
+                image = read_file(url, "no such image")
+                self._root = root
                 return image
         raise BadSample("no such image", f"{path[:200]}; name its folder as task.data.image_folder")
 
     def _roots(self, path: str) -> Iterator[str]:
-        here, above = self._beside, self._beside.rpartition("/")[0]
+        here = self._beside
+        above = self._beside.rpartition("/")[0]
         last_word = re.split(r"[_-]", self._name.partition(".")[0])[-1]  # captions_train2017.json
         yield here
         for folder in (here,) if above.endswith(":/") else (here, above):
-            yield from (f"{folder}/{one}" for one in (last_word, f"images/{last_word}", "images"))
+            yield from (
+                f"{folder}/{subfolder}"
+                for subfolder in (last_word, f"images/{last_word}", "images")
+            )
         if not above.endswith(":/"):
             yield above
-        found = [one for one in self._subfolders if os.path.exists(os.path.join(one, path))]
+        found = [
+            subfolder
+            for subfolder in self._subfolders
+            if os.path.exists(os.path.join(subfolder, path))
+        ]
         yield from found if len(found) == 1 else ()
 
     @cached_property
@@ -77,7 +86,7 @@ class ImageFinder:
             return []
         with os.scandir(self._beside or "/") as entries:
             return list(
-                itertools.islice((one.path for one in entries if one.is_dir()), MAX_FOLDERS)
+                itertools.islice((entry.path for entry in entries if entry.is_dir()), MAX_FOLDERS)
             )
 
 

@@ -233,7 +233,8 @@ class ImageFormats:
         return Example(read_file(file.url, "no such image"), label=label)
 
     def _from_fields(self, fields: Fields) -> Example:
-        images, key = images_of(fields), self.caption_column
+        images = images_of(fields)
+        key = self.caption_column
         plain = fields.get("txt" if self.classes is None else "cls") if key is None else None
         row = {} if plain else parse_row(fields.get("json", b"{}"))[0]
         if self.classes is None and plain is None and (talk := self._conversation(row)):
@@ -259,9 +260,9 @@ class ImageFormats:
             if row.get("video") or row.get("videos"):
                 raise BadSample("a conversation about a video")
             messages = read_messages(talk)
-            cells = [one for one in cells if one != ""]
+            cells = [cell for cell in cells if cell != ""]
             cells = cells or [part["image"] for part in image_parts(messages)]
-            return _conversation(messages, [finder.read(one) for one in cells])
+            return _conversation(messages, [finder.read(cell) for cell in cells])
         if len(cells) != 1:
             raise BadSample("no image", f"{len(cells)} for one caption or class")
         if self.classes is not None:
@@ -288,7 +289,8 @@ class ImageFormats:
         self, names: Collection[str], usual: tuple[str, ...], error: type[Unfit]
     ) -> tuple[str | None, list[str]]:
         """Return the image's column, which a conversation may lack, and the target columns."""
-        image, targets = _column(names, self.image_column, usual), self._targets(names)
+        image = _column(names, self.image_column, usual)
+        targets = self._targets(names)
         is_optional = bool(targets) and targets[0].lower() in TURN_COLUMNS
         if targets and (image or (is_optional and not (self.image_column and error is UnfitFile))):
             return image, targets
@@ -340,16 +342,16 @@ def _decoded(decode: Callable[[Any], Example], value: Any) -> Example:
 def _conversation(messages: Messages, images: Sequence[bytes]) -> Example:
     messages = with_images(messages, len(images))
     check_question(messages)
-    answers = tuple(text_of(one) for one in messages if one["role"] == "assistant")
+    answers = tuple(text_of(message) for message in messages if message["role"] == "assistant")
     return Example(images[0] if images else b"", answers, messages=messages, more=tuple(images[1:]))
 
 
 def _caption_lines(cell: Any) -> bytes:
     """Return a caption, or each caption of a list, as one line."""
     captions = cell if isinstance(cell, list) else [cell]
-    if not all(isinstance(one, str) for one in captions):
+    if not all(isinstance(caption, str) for caption in captions):
         raise BadSample("no string", "needed is a caption, a list of them, or a conversation")
-    lines = (" ".join(_HALF_CHARACTER.sub("?", one).split()) for one in captions)
+    lines = (" ".join(_HALF_CHARACTER.sub("?", caption).split()) for caption in captions)
     return "\n".join(lines).encode(errors="surrogateescape")
 
 

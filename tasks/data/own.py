@@ -41,15 +41,18 @@ class OwnFiles:
     """
 
     def __init__(self, path: str, formats: Formats) -> None:
-        self.path, self.listed = shown(path), Account()
+        self.path = shown(path)
+        self.listed = Account()
         files = formats.select_by_suffix(
             list_files(path, SETTING, self.listed), SETTING, self.listed
         )
         roles = by_role(files, self.listed)
-        self.train, self.validation = with_sizes(roles.train), with_sizes(roles.validation)
+        self.train = with_sizes(roles.train)
+        self.validation = with_sizes(roles.validation)
         if not self.train:
             raise SettingError(f"{SETTING} is {self.path}, which has no files to train on")
-        self._limit, size = _limit(), 0
+        self._limit = _limit()
+        size = 0
         for file in self.train + self.validation:
             self._check_size(size := size + _size(file))
         for role, found in (("train", self.train), ("validation", self.validation)):
@@ -61,7 +64,8 @@ class OwnFiles:
     ) -> Iterator[tuple[File, str, Any]]:
         """Read all samples with `read_all`, and refuse data that turns out too large. A listing
         cannot show the size of a `pipe:`, of a table's images, or of compressed text."""
-        before, images = account.read["bytes"], 0
+        before = account.read["bytes"]
+        images = 0
         for found in read_all(files, formats, Inspector(self.path, len(files), account)):
             images += len(getattr(found[2], "encoded", b""))
             self._check_size(max(images, account.read["bytes"] - before))
@@ -93,10 +97,8 @@ class OwnFiles:
             memo = Path(cache_dir, f".source-{hashlib.sha256(key.encode()).hexdigest()[:32]}")
             if memo.is_file():
                 return memo.read_text()
-        digest, progress = (
-            hashlib.sha256(),
-            ProgressLog(f"hashing {self.path}", "files", len(files)),
-        )
+        digest = hashlib.sha256()
+        progress = ProgressLog(f"hashing {self.path}", "files", len(files))
         for file, path in zip(files, paths, strict=True):
             if with_names:
                 digest.update(os.fsencode(file.name) + b"\0")

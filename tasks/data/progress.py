@@ -17,7 +17,9 @@ class ProgressLog:
     """
 
     def __init__(self, doing: str, unit: str = "", total: int | None = None) -> None:
-        self._doing, self._unit, self._total = doing, unit, total
+        self._doing = doing
+        self._unit = unit
+        self._total = total
         self._done = 0
         self._began = self._logged = time.monotonic()
 

@@ -85,7 +85,8 @@ class Part(NamedTuple):
     def owns(self) -> Callable[[int], bool]:
         """Return a test of whether a record's number is in this part, for formats that cannot seek.
         Multiples of the golden ratio spread evenly over [0, 1), however many records there are."""
-        start, end = float(self.start), float(self.end)
+        start = float(self.start)
+        end = float(self.end)
         return lambda number: start <= (number + 0.5) * _GOLDEN % 1 < end
 
 
@@ -211,11 +212,14 @@ class Inspector:
     def __init__(
         self, source: str, files: int, account: Account, max_skipped: float = MAX_SKIPPED
     ) -> None:
-        self.source, self.account, self._max_skipped = source, account, max_skipped
+        self.source = source
+        self.account = account
+        self._max_skipped = max_skipped
         self._seen = {"samples": 0, "files": files}
         self._bad = {"samples": 0, "files": 0}
         self._known: set[int] = set()
-        self._skipped, self._last = Account(), ""
+        self._skipped = Account()
+        self._last = ""
 
     def accept(self, record: Record, loaded: Any, is_first_epoch: bool = True) -> bool:
         """Count the result of `attempt(record.load)`, and return whether it is a usable sample.
@@ -223,7 +227,8 @@ class Inspector:
         Raises:
             ValueError: too many samples or files are bad.
         """
-        self._seen["samples"] += not isinstance(loaded, Unused)
+        if not isinstance(loaded, Unused):
+            self._seen["samples"] += 1
         if isinstance(loaded, BadSample):
             self._skip(record.name, loaded)
             return False
@@ -251,7 +256,8 @@ class Inspector:
         self._last = f"; the last one: {error}"
         unit = "files" if isinstance(error, BadFile) else "samples"
         self._bad[unit] += 1
-        bad, seen = self._bad[unit], self._seen[unit]
+        bad = self._bad[unit]
+        seen = self._seen[unit]
         if not self._max_skipped or bad > max(TOLERATED[unit], self._max_skipped * seen):
             raise SettingError(
                 f"{self.source}: {bad} of {seen} {unit} are bad, allowed is a share of "
@@ -276,7 +282,8 @@ def read_all(
     Raises:
         ValueError: too many samples or files are bad, or no sample is usable.
     """
-    progress, is_empty = ProgressLog(f"reading {inspector.source}", "samples"), True
+    progress = ProgressLog(f"reading {inspector.source}", "samples")
+    is_empty = True
     for file in files:
         with open_chunks(opener, file) as chunks:
             for chunk in range(chunks.count):
@@ -295,7 +302,9 @@ def wide_encoding(head: bytes) -> str | None:
         return "utf-32"
     if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return "utf-16"
-    even, odd = head[0::2].count(0), head[1::2].count(0)  # without a mark: spaces have a zero byte
+    # Without a byte order mark, spaces show UTF-16 by their zero byte.
+    even = head[0::2].count(0)
+    odd = head[1::2].count(0)
     if max(even, odd) > max(4, len(head) // 16, 8 * min(even, odd)):
         return "utf-16-le" if odd > even else "utf-16-be"
     return None
@@ -304,9 +313,11 @@ def wide_encoding(head: bytes) -> str | None:
 def decode_text(content: bytes) -> tuple[str, tuple[str, ...]]:
     """Return the text with `\\n` line ends and no byte order mark, and what was repaired."""
     try:
-        text, repaired = content.decode("utf-8-sig"), tuple[str, ...]()
+        text = content.decode("utf-8-sig")
+        repaired = tuple[str, ...]()
     except UnicodeDecodeError:
-        text, repaired = content.decode("utf-8-sig", "dd_lightning.cp1252"), (NOT_UTF8,)
+        text = content.decode("utf-8-sig", "dd_lightning.cp1252")
+        repaired = (NOT_UTF8,)
     return (text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text), repaired
 
 

@@ -31,7 +31,7 @@ REMEDIES = {
 
 def remedy(url: str, error: BaseException) -> str | None:
     """Return advice if `error` says that access to `url` is denied, and None otherwise."""
-    if any(type(one).__name__ == "OfflineModeIsEnabled" for one in _causes(error)):
+    if any(type(cause).__name__ == "OfflineModeIsEnabled" for cause in _causes(error)):
         return "unset HF_HUB_OFFLINE, or download the files and name their folder"
     if any(map(web.is_refused_by_proxy, _causes(error))):
         return "the proxy refuses: check the login in https_proxy or http_proxy"
@@ -46,7 +46,7 @@ def is_outage(error: BaseException) -> bool:
     """Return whether a library has failed because its server is away or overloaded."""
     if any(map(web.is_refused_by_proxy, _causes(error))):
         return False
-    kinds = {kind.__name__ for one in _causes(error) for kind in type(one).__mro__}
+    kinds = {kind.__name__ for cause in _causes(error) for kind in type(cause).__mro__}
     if kinds & {"ConnectionError", "TimeoutError", "TransportError"}:  # the last is httpx's
         return "OfflineModeIsEnabled" not in kinds
     return is_busy(error)
@@ -54,7 +54,7 @@ def is_outage(error: BaseException) -> bool:
 
 def is_busy(error: BaseException) -> bool:
     """Return whether a server has answered that it cannot serve us now, as with a 429 or a 503."""
-    return any(_status(one) in (*web.PASSING, 500, 502, 503, 504) for one in _causes(error))
+    return any(_status(cause) in (*web.PASSING, 500, 502, 503, 504) for cause in _causes(error))
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:

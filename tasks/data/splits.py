@@ -6,7 +6,9 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable
 
-TRAIN, VALIDATION, TEST = "train", "validation", "test"
+TRAIN = "train"
+VALIDATION = "validation"
+TEST = "test"
 # These words name a split wherever they stand.
 _PLAIN = {"train": TRAIN, "training": TRAIN, "test": TEST}
 _PLAIN |= dict.fromkeys(("val", "valid", "validation"), VALIDATION)

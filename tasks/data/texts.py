@@ -166,7 +166,8 @@ def _from_ids(cell: Any, row: Row) -> Text:
         return found if found is not None and found.shape == ids.shape else default
 
     ones = np.ones_like(ids)
-    is_real, has_loss = beside("attention_mask", ones) != 0, beside("labels", ids) != IGNORED
+    is_real = beside("attention_mask", ones) != 0
+    has_loss = beside("labels", ids) != IGNORED
     for name in _MASKS:
         has_loss &= beside(name, ones) != 0
     labels = None if has_loss[is_real].all() else np.where(has_loss, ids, IGNORED)[is_real]

@@ -140,7 +140,9 @@ class Download:
     def __init__(
         self, url: str, timeout_s: float, headers: Mapping[str, str] | None = None
     ) -> None:
-        self._url, self._timeout_s, self._headers = url, timeout_s, headers
+        self._url = url
+        self._timeout_s = timeout_s
+        self._headers = headers
         self._response: HTTPResponse | None = None
         self._position = 0  # of the response
         self._end: int | None = None  # of the response, if it is a range
@@ -200,7 +202,8 @@ class Download:
     def _open(self, position: int, end: int | None) -> None:
         self.close()
         response = request(self._url, self._timeout_s, "GET", position, end, self._headers)
-        self._response, self._ranges = response, response.status != 200
+        self._response = response
+        self._ranges = response.status != 200
         self._position, self._end = (position, end) if self._ranges else (0, None)
         if response.status == 416:
             self._size = position
@@ -208,7 +211,8 @@ class Download:
         version = (_size(response), response.headers["ETag"])
         if self._version not in (None, version):
             raise Refused("it was changed on the server while it was read")
-        self._size, self._version = version[0], version
+        self._size = version[0]
+        self._version = version
 
     def _next(self, count: int) -> bytes:
         assert self._response is not None

@@ -14,7 +14,12 @@ from dd_lightning.errors import SettingError
 
 from .hub import allows_hub_kernels
 
-KERNELS = ("sdpa", "eager", "flex_attention", *(f"flash_attention_{one}" for one in (2, 3, 4)))
+KERNELS = (
+    "sdpa",
+    "eager",
+    "flex_attention",
+    *(f"flash_attention_{version}" for version in (2, 3, 4)),
+)
 
 
 def check_kernel(name: object) -> str:

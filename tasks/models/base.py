@@ -149,7 +149,7 @@ class PretrainingModule(pl.LightningModule):
     def count_weights(self) -> int:
         """Return the network's number of weights, frozen ones too, without taking their memory."""
         with torch.random.fork_rng(devices=[]), blocks.parameters_on_meta():
-            return sum(one.numel() for one in self.build(weights=False).parameters())
+            return sum(parameter.numel() for parameter in self.build(weights=False).parameters())
 
     def example_pass(self, data: Mapping[str, Any]) -> int:
         """Make a forward pass as training would, for `cost.count_batch`, and return its tokens."""
@@ -163,7 +163,8 @@ class PretrainingModule(pl.LightningModule):
         whole = self.build(weights=True) if mesh.get_local_rank() == 0 else None
         with blocks.parameters_on_meta():
             network = self.build(weights=False)
-        device, precision = self.trainer.strategy.root_device, str(self.trainer.precision)
+        device = self.trainer.strategy.root_device
+        precision = str(self.trainer.precision)
         blocks.shard(network, whole, mesh, device, precision)
         return network
 
@@ -206,7 +207,9 @@ class PretrainingModule(pl.LightningModule):
     def on_before_optimizer_step(self, optimizer: torch.optim.Optimizer) -> None:
         every = self.trainer.log_every_n_steps  # type: ignore[attr-defined]
         if every and (self.trainer.global_step + 1) % every == 0:
-            gradients = [one.grad for one in self.parameters() if one.grad is not None]
+            gradients = [
+                parameter.grad for parameter in self.parameters() if parameter.grad is not None
+            ]
             norm = torch.nn.utils.get_total_norm(gradients)
             self._of_step = {
                 "lr": max(group["lr"] for group in optimizer.param_groups if group["params"]),
@@ -216,7 +219,8 @@ class PretrainingModule(pl.LightningModule):
     def on_train_batch_end(self, outputs: Any, batch: Batch, batch_index: int) -> None:
         self._speed.end_batch()
         trainer = self.trainer
-        of_step, self._of_step = self._of_step, {}
+        of_step = self._of_step
+        self._of_step = {}
         if of_step:
             rates = self._speed.report(trainer.world_size)
             self.log_dict(rates | of_step, batch_size=1)

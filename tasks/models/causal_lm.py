@@ -85,7 +85,8 @@ class CausalLMModule(PretrainingModule):
         require_packages("CausalLMModule")
         super().__init__(**training)
         self.save_hyperparameters()
-        self._name, self._pretrained = model, check_flag("pretrained", pretrained)
+        self._name = model
+        self._pretrained = check_flag("pretrained", pretrained)
         if pretrained and model in hub.LANGUAGE_PRESETS:
             raise SettingError(
                 f"pretrained is true, but the preset {model} has no weights; allowed: a hub name "
@@ -129,7 +130,8 @@ class CausalLMModule(PretrainingModule):
         elif self._masks:
             positions_BL = document_positions(ids_BL, self.tokenizer.eos_token_id)
             options |= document_inputs(self.model, positions_BL)
-        labels_BL, sparse = batch.get("labels", ids_BL), "position_ids" in batch
+        labels_BL = batch.get("labels", ids_BL)
+        sparse = "position_ids" in batch
         return self._head_loss(self.model, labels_BL, sparse=sparse, input_ids=ids_BL, **options)
 
     def loss(self, batch: Batch) -> Tensor:

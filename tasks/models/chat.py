@@ -86,7 +86,7 @@ def chat_template_of(tokenizer: Any, file: str | None) -> str:
     if tokenizer.chat_template:
         return tokenizer.get_chat_template()
     has_beginning = tokenizer.encode("a")[:1] == [tokenizer.bos_token_id]
-    return "{{ bos_token }}" * has_beginning + PLAIN_TEMPLATE
+    return "{{ bos_token }}" + PLAIN_TEMPLATE if has_beginning else PLAIN_TEMPLATE
 
 
 class ConversationEncoder:
@@ -104,8 +104,10 @@ class ConversationEncoder:
     def __init__(
         self, tokenizer: Any, template: str, image_tokens: int = 0, limit: float = math.inf
     ) -> None:
-        self._tokenizer, self.template = tokenizer, template
-        self._image_tokens, self._limit = image_tokens, limit
+        self._tokenizer = tokenizer
+        self.template = template
+        self._image_tokens = image_tokens
+        self._limit = limit
 
     def __call__(self, messages: Messages) -> Encoded:
         """Encode a conversation.
@@ -158,7 +160,9 @@ class ConversationEncoder:
     @cached_property
     def _special(self) -> re.Pattern[str]:
         tokens = [
-            one.content for one in self._tokenizer.added_tokens_decoder.values() if one.special
+            token.content
+            for token in self._tokenizer.added_tokens_decoder.values()
+            if token.special
         ]
         tokens = sorted([*tokens, self._tokenizer.eos_token], key=len, reverse=True)
         return re.compile(rf"\s*({'|'.join(map(re.escape, tokens))})")
@@ -177,15 +181,15 @@ class ConversationEncoder:
         """Whether the template, like DeepSeek's, refuses a call's arguments as an object."""
         call = {"type": "function", "id": "0" * 9, "function": {"name": "f", "arguments": {}}}
         as_object, as_text = (
-            self._probe([_QUESTION, {"role": "assistant", "content": "", "tool_calls": [one]}])
-            for one in (call, _with_text_arguments(call))
+            self._probe([_QUESTION, {"role": "assistant", "content": "", "tool_calls": [variant]}])
+            for variant in (call, _with_text_arguments(call))
         )
         return bool(as_text) and not as_object
 
     def _adapted(self, message: Mapping[str, Any]) -> Mapping[str, Any]:
         """Give a turn's calls and reasoning the form in which the template reads them."""
         if (calls := message.get("tool_calls")) and self._takes_arguments_as_text:
-            message = {**message, "tool_calls": [_with_text_arguments(one) for one in calls]}
+            message = {**message, "tool_calls": [_with_text_arguments(call) for call in calls]}
         if not (texts := [str(message[key]) for key in REASONING if message.get(key)]):
             return message
         reasoning = "\n".join(dict.fromkeys(texts))
@@ -215,7 +219,7 @@ class ConversationEncoder:
 
     def _render(self, messages: Messages, prompts: bool = False) -> str:
         tools = [tool for message in messages for tool in message.get("tools", ())]
-        turns = [_without(one, "tools") for one in messages]
+        turns = [_without(message, "tools") for message in messages]
         return self._tokenizer.apply_chat_template(
             turns,
             tools=tools or None,
@@ -237,8 +241,10 @@ class ConversationEncoder:
         tokens = self._tokenizer(
             text + ending, add_special_tokens=False, return_offsets_mapping=True, verbose=False
         )
-        ids, offsets = list(tokens["input_ids"]), tokens["offset_mapping"]
-        labels, last = [IGNORED] * len(ids), 0
+        ids = list(tokens["input_ids"])
+        offsets = tokens["offset_mapping"]
+        labels = [IGNORED] * len(ids)
+        last = 0
         for turn, message in enumerate(messages):
             if message["role"] == "assistant" and last < self._limit:
                 start, end = self._answer(messages, turn, text)
@@ -274,7 +280,7 @@ class ConversationEncoder:
         The turns are also tried without their reasoning, which many templates drop from earlier
         turns.
         """
-        for turns in (head, [_without(one, *REASONING) for one in head]):
+        for turns in (head, [_without(message, *REASONING) for message in head]):
             if (beginning := self._probe(turns, prompts)) and text.startswith(beginning):
                 return turns, beginning
         return None

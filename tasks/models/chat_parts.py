@@ -49,16 +49,17 @@ class _Marks:
         self.parts: list[tuple[int | None, str]] = []
 
     def add_to(self, message: Mapping[str, Any], turn: int) -> dict[str, Any]:
-        marked, content = dict(message), message["content"]
+        marked = dict(message)
+        content = message["content"]
         answer = "reasoning" if "</think>" in content else "part of an answer"
         marked["content"] = self._text(content, turn, _TEXTS.get(message["role"], answer))
         for names in (REASONING, ("tool_plan",)):
             if keys := [key for key in names if message.get(key)]:
                 marked |= dict.fromkeys(keys, self._text(str(message[keys[0]]), turn, "reasoning"))
         if calls := message.get("tool_calls"):
-            marked["tool_calls"] = [self._function(one, turn, "call of a tool") for one in calls]
+            marked["tool_calls"] = [self._function(call, turn, "call of a tool") for call in calls]
         if tools := message.get("tools"):
-            marked["tools"] = [self._function(one, None, "list of tools") for one in tools]
+            marked["tools"] = [self._function(tool, None, "list of tools") for tool in tools]
         return marked
 
     def _new(self, turn: int | None, kind: str) -> str:

@@ -20,7 +20,8 @@ from .base import ONLY_A_BOUND, Batch, PretrainingModule, Sums
 from .blocks import parameters_on_meta
 from .settings import check_flag, check_number, did_you_mean, require_packages
 
-MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)  # of ImageNet
+MEAN = (0.485, 0.456, 0.406)  # of ImageNet
+STD = (0.229, 0.224, 0.225)  # of ImageNet
 CENTER_SHARE = 224 / 256  # of the shorter side, that validation sees
 AUXILIARY_HEADS = ("googlenet", "inception_v3")  # they return several outputs in training
 
@@ -82,7 +83,8 @@ class ClassifierModule(PretrainingModule):
             )
         if not isinstance(pretrained, bool) and not Path(hub.located(pretrained)).is_file():
             raise SettingError(f"pretrained is {pretrained!r}; allowed: true, false, a file.")
-        self._name, self._pretrained = model, pretrained
+        self._name = model
+        self._pretrained = pretrained
         self._data = train, classes, "train", columns[0], columns[1]
         self._classes = classes if isinstance(classes, int) else None
         self._size = int(check_number("image_size", image_size, 1))
@@ -146,7 +148,8 @@ class ClassifierModule(PretrainingModule):
     def build(self, weights: bool) -> nn.Module:
         network = self._network(self._classes or self._count_classes())
         if weights and self._pretrained:
-            state, own = self._read_pretrained(), network.state_dict()
+            state = self._read_pretrained()
+            own = network.state_dict()
             for name in self._head(network):
                 if name in state and state[name].shape != own[name].shape:
                     state[name] = own[name]
@@ -177,7 +180,8 @@ class ClassifierModule(PretrainingModule):
         return F.cross_entropy(scores_BK, batch["labels"], label_smoothing=self._smoothing)
 
     def measure(self, batch: Batch) -> Sums:
-        scores_BK, labels_B = self.model(batch["pixel_values"]).float(), batch["labels"]
+        scores_BK = self.model(batch["pixel_values"]).float()
+        labels_B = batch["labels"]
         total = F.cross_entropy(scores_BK, labels_B, reduction="sum")
         return {"val_loss": (total, len(labels_B)), **top_k_hits("accuracy", scores_BK, labels_B)}
 

@@ -109,7 +109,8 @@ class CLIPModule(PretrainingModule):
         self._prompts = prompts
         self._decays_positions = check_flag("decay_positions", decay_positions)
         self._name, self.config = _find(model)
-        self._own_config, self._loss = copy.deepcopy(self.config), loss
+        self._own_config = copy.deepcopy(self.config)
+        self._loss = loss
         _check_config(self.config, config or {})
         self._published = _published_towers(image_tower, text_tower, self.config, config or {})
         for tower, published in self._published.items():
@@ -302,11 +303,11 @@ class CLIPModule(PretrainingModule):
         if size is None or size >= len(inputs[0]):
             return dict(self.model(*inputs))
         parts = []
-        for micro_batch in zip(*(one.split(size) for one in inputs), strict=True):
+        for micro_batch in zip(*(tensor.split(size) for tensor in inputs), strict=True):
             torch.clear_autocast_cache()  # or the parts' gradients would be summed in 16 bits
             parts.append(checkpoint(self.model, *micro_batch, use_reentrant=False))
         features = [
-            name for name, one in parts[0].items() if "features" in name and one is not None
+            name for name, value in parts[0].items() if "features" in name and value is not None
         ]
         return parts[-1] | {name: torch.cat([part[name] for part in parts]) for name in features}
 
@@ -330,16 +331,19 @@ class CLIPModule(PretrainingModule):
         return len(batch["pixel_values"])
 
     def example_forward(self, data: Mapping[str, Any]) -> int:
-        pairs, size = int(data["batch_size"]), self._preprocess["size"]
+        pairs = int(data["batch_size"])
+        size = self._preprocess["size"]
         sides = (size, size) if isinstance(size, int) else size
         ids = torch.zeros(pairs, self._context_length, dtype=torch.long)
         self._embed(torch.empty(pairs, 3, *sides), ids)
-        self.recomputations += (self._micro_batch_size or pairs) < pairs
+        if (self._micro_batch_size or pairs) < pairs:
+            self.recomputations += 1
         return pairs
 
     def on_validation_epoch_start(self) -> None:
         super().on_validation_epoch_start()
-        self._pairs, self._class_embeddings = [], None
+        self._pairs = []
+        self._class_embeddings = None
 
     def measure(self, batch: Batch) -> Sums:
         images = batch["pixel_values"]

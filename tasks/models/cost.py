@@ -41,12 +41,12 @@ def count_batch(module: Any, data: Mapping[str, Any]) -> BatchCost:
             tokens = module.example_pass(data)
     if counter.failure:
         raise NotImplementedError(counter.failure)
-    kept -= {one.untyped_storage() for one in module.parameters()}
+    kept -= {parameter.untyped_storage() for parameter in module.parameters()}
     return BatchCost(
         tokens,
         counter.total + counter.backward,
         counter.total * getattr(module, "recomputations", 0),
-        sum(one.nbytes() for one in kept),
+        sum(storage.nbytes() for storage in kept),
     )
 
 

@@ -64,9 +64,11 @@ class HeadLoss:
         targets_N = F.pad(labels_BL[:, 1:], (0, 1), value=IGNORED).flatten()
         counts_N = targets_N != IGNORED
         chosen = counts_N.nonzero()[:, 0] if sparse else slice(None)
-        targets_N, count = targets_N[chosen], counts_N.sum()
+        targets_N = targets_N[chosen]
+        count = counts_N.sum()
         z_weight = z_loss * count / max(1, len(targets_N))
-        head, hidden = network.get_output_embeddings(), []
+        head = network.get_output_embeddings()
+        hidden = []
 
         def rows(values: Tensor) -> Tensor:
             return values[:, -labels_BL.shape[1] :].flatten(0, 1)[chosen]
@@ -91,7 +93,7 @@ class HeadLoss:
                     *tensors, *_factor_and_cap(network), torch.is_grad_enabled()
                 )
                 chunks = tensors[0].split(_chunk_size(head.weight)) if mistakes is not None else ()
-                count_mistakes(F.linear(one, *tensors[1:3]) for one in chunks)
+                count_mistakes(F.linear(chunk, *tensors[1:3]) for chunk in chunks)
 
         if self._is_chunked is None and type(head) is not nn.Linear:
             self._check(network, None)
@@ -177,8 +179,10 @@ class _ChunkedLoss(torch.autograd.Function):
     ) -> Tensor:
         wide = torch.promote_types(weight_VD.dtype, torch.float32)
         d_hidden, d_weight, d_bias = (
-            torch.zeros_like(one, dtype=wide) if trains and needed and one is not None else None
-            for one, needed in zip(
+            torch.zeros_like(tensor, dtype=wide)
+            if trains and needed and tensor is not None
+            else None
+            for tensor, needed in zip(
                 (hidden_ND, weight_VD, bias_V), ctx.needs_input_grad[:3], strict=True
             )
         )
@@ -207,14 +211,16 @@ class _ChunkedLoss(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *d_total: Tensor) -> tuple[Tensor | None, ...]:
-        scaled = (None if one is None else one * d_total[0] for one in ctx.saved_tensors)
+        scaled = (None if tensor is None else tensor * d_total[0] for tensor in ctx.saved_tensors)
         return *scaled, None, None, None, None, None
 
 
 def _to_gradient(logits_CV: Tensor, targets_C1: Tensor, z_weight: Tensor, factor: float) -> Tensor:
     """Return the summed loss, and overwrite the logits with `factor` times its gradient."""
-    counts, targets_C1 = (targets_C1 != IGNORED).to(logits_CV.dtype), targets_C1.clamp(min=0)
-    right, top = logits_CV.gather(1, targets_C1), logits_CV.amax(1, keepdim=True)
+    counts = (targets_C1 != IGNORED).to(logits_CV.dtype)
+    targets_C1 = targets_C1.clamp(min=0)
+    right = logits_CV.gather(1, targets_C1)
+    top = logits_CV.amax(1, keepdim=True)
     sums = logits_CV.sub_(top).exp_().sum(1, keepdim=True)
     log_z = sums.log() + top
     logits_CV.mul_(factor * (counts + 2 * z_weight * log_z) / sums)

@@ -121,9 +121,11 @@ def with_fields(config: Any, setting: str, fields: Mapping[str, Any]) -> Any:
             values[config.attribute_map.get(name, name)] = value
     for name in PER_LAYER:
         if name not in fields and values.get(name):
-            kinds, depth = values[name], values["num_hidden_layers"]
+            kinds = values[name]
+            depth = values["num_hidden_layers"]
             values[name] = [kinds[layer % len(kinds)] for layer in range(depth)]
-    heads, shared = values.get("num_attention_heads"), values.get("num_key_value_heads")
+    heads = values.get("num_attention_heads")
+    shared = values.get("num_key_value_heads")
     if isinstance(heads, int) and isinstance(shared, int) and shared and heads % shared:
         raise SettingError(
             f"{setting}.num_key_value_heads is {shared}; allowed: a divisor of "
@@ -206,7 +208,9 @@ def language_model(
     """
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
 
-    config = load_config(setting, name, {key: one[0] for key, one in LANGUAGE_PRESETS.items()})
+    config = load_config(
+        setting, name, {key: preset[0] for key, preset in LANGUAGE_PRESETS.items()}
+    )
     if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING or _sees_ahead(config, fields):
         raise SettingError(
             f"{setting} is {name!r}, a {config.model_type} model; allowed: a causal language "
@@ -217,7 +221,8 @@ def language_model(
     if not pretrained and (tokenizer or own) != name:
         text = config.get_text_config()
         text.vocab_size = padded(len(loaded))
-        text.bos_token_id, text.eos_token_id = loaded.bos_token_id, loaded.eos_token_id
+        text.bos_token_id = loaded.bos_token_id
+        text.eos_token_id = loaded.eos_token_id
         text.pad_token_id = None  # its embedding would never be trained
     config = with_fields(config, "config", fields)
     if len(loaded) > (size := config.get_text_config().vocab_size):

@@ -21,8 +21,10 @@ def with_image_size(config: Any, processor: Any, side: int | None) -> tuple[Any,
             f"image_size is {side!r}; allowed: null, or a multiple of the encoder's patch size, "
             f"{config.patch_size}."
         )
-    config, square = copy.deepcopy(config), {"height": side, "width": side}
-    config.image_size, sizes = side, {"size": square}
+    config = copy.deepcopy(config)
+    square = {"height": side, "width": side}
+    config.image_size = side
+    sizes = {"size": square}
     if getattr(processor, "do_center_crop", False):  # the crop keeps its share of the image
         factor = side / processor.crop_size["height"]
         size = {name: round(factor * old) for name, old in dict(processor.size).items() if old}
@@ -32,11 +34,13 @@ def with_image_size(config: Any, processor: Any, side: int | None) -> tuple[Any,
 
 def resized_weights(encoder: nn.Module, target: nn.Module) -> dict[str, Tensor]:
     """Return the encoder's weights, with the positions' embeddings interpolated for `target`."""
-    weights, own = encoder.state_dict(), target.state_dict()
+    weights = encoder.state_dict()
+    own = target.state_dict()
     for name, value in weights.items():
         if "position_embedding" in name and value.shape != own[name].shape:
             rows_PD = value.flatten(0, -2)
-            old, new = math.isqrt(len(rows_PD)), math.isqrt(own[name].shape[-2])
+            old = math.isqrt(len(rows_PD))
+            new = math.isqrt(own[name].shape[-2])
             first = len(rows_PD) - old * old  # 1 with a class token
             grid = rows_PD[first:].T.reshape(1, -1, old, old)
             grid = nn.functional.interpolate(grid, (new, new), mode="bicubic")

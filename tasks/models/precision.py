@@ -16,14 +16,17 @@ def autocast_experts(network: nn.Module) -> None:
     """Make the stacked experts of transformers follow autocast. By themselves they compute in the
     dtype of their weights."""
     for module in network.modules():
-        stacks = [one for one in module.parameters(recurse=False) if one.ndim == 3]
-        is_aligned = all(size % ALIGNMENT == 0 for one in stacks for size in one.shape[1:])
+        stacks = [
+            parameter for parameter in module.parameters(recurse=False) if parameter.ndim == 3
+        ]
+        is_aligned = all(size % ALIGNMENT == 0 for stack in stacks for size in stack.shape[1:])
         if stacks and is_aligned and hasattr(module, "is_transposed"):
             module.forward = functools.partial(_forward_in_autocast, module)
 
 
 def _forward_in_autocast(experts: Any, hidden_states: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-    device, dtype = hidden_states.device.type, hidden_states.dtype
+    device = hidden_states.device.type
+    dtype = hidden_states.dtype
     if torch.is_autocast_enabled(device):  # transformers 5.0 does not cast to the weights' dtype
         hidden_states = hidden_states.to(torch.get_autocast_dtype(device))
     return type(experts).forward(_Autocast(experts), hidden_states, *args, **kwargs).to(dtype)
@@ -52,8 +55,8 @@ def gathering_policy(unit: nn.Module, precision: str) -> Any:
     """
     from torch.distributed.fsdp import MixedPrecisionPolicy
 
-    has_statistics = any(isinstance(one, _BatchNorm) for one in unit.modules())
-    has_scalar = any(one.numel() == 1 for one in unit.parameters(recurse=False))
+    has_statistics = any(isinstance(module, _BatchNorm) for module in unit.modules())
+    has_scalar = any(parameter.numel() == 1 for parameter in unit.parameters(recurse=False))
     if precision != "bf16-mixed" or has_statistics or has_scalar:
         return MixedPrecisionPolicy()
     return MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32)

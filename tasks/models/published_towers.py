@@ -156,10 +156,12 @@ def _timm_model(name: str) -> tuple[str, str, dict[str, Any], dict[str, Any]]:
     from timm.models._hub import load_model_config_from_hf, load_model_config_from_path
 
     if Path(name).is_dir():
-        source, read = f"local-dir:{name}", load_model_config_from_path
+        source = f"local-dir:{name}"
+        read = load_model_config_from_path
     else:
         name = name.removeprefix("hf-hub:").removeprefix("timm/")
-        source, read = f"hf-hub:{name}", load_model_config_from_hf
+        source = f"hf-hub:{name}"
+        read = load_model_config_from_hf
         if "/" not in name:
             return name, name, {}, _registered(name)
     try:

@@ -108,9 +108,9 @@ def _gradients(operator: str, args: Sequence[Any]) -> int:
     """
     if not torch.is_grad_enabled() and "grouped_mm" not in operator:  # a custom one turns it off
         return 0
-    needs = [one.requires_grad for one in args[:3] if isinstance(one, Tensor)]
+    needs = [arg.requires_grad for arg in args[:3] if isinstance(arg, Tensor)]
     if "attention" in operator:
-        return 2 * any(needs)
+        return 2 if any(needs) else 0
     return sum(needs[1:] if "add" in operator else needs[:2])
 
 
@@ -135,14 +135,17 @@ class Speedometer:
         counting: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
         self._counting = counting
-        self._peak, self._trained_share, self._clock = peak, trained_share, clock
+        self._peak = peak
+        self._trained_share = trained_share
+        self._clock = clock
         self._batch_flops: float | None = None
         self._eager = ExitStack()
         self.restart()
 
     def restart(self) -> None:
         """Forget the time and the batches so far."""
-        self._since_s, self._batches = self._clock(), 0
+        self._since_s = self._clock()
+        self._batches = 0
         self._tokens: int | Tensor = 0
 
     @contextmanager

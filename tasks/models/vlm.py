@@ -182,7 +182,8 @@ class VLMModule(PretrainingModule):
     def build(self, weights: bool) -> nn.Module:
         from transformers import AutoModelForImageTextToText as Auto
 
-        config, sources = copy.deepcopy(self.config), self._sources if weights else {}
+        config = copy.deepcopy(self.config)
+        sources = self._sources if weights else {}
         if self._is_whole and sources:
             network = hub.load_weights(Auto, "vision", sources["vision"], config)
         else:
@@ -190,7 +191,8 @@ class VLMModule(PretrainingModule):
             self._load_parts(network, sources)
         network.generation_config.eos_token_id = self.tokenizer.eos_token_id
         self.encode_conversation.stop_after_answers(network.generation_config)
-        tower, decoder = network.model.vision_tower, network.model.language_model
+        tower = network.model.vision_tower
+        decoder = network.model.language_model
         if self._lora is not None:
             others = (*PREFIXES["vision"], *PREFIXES["projector"])
             network = with_adapters(network, self._lora, others, whole=["multi_modal_projector"])
@@ -221,7 +223,9 @@ class VLMModule(PretrainingModule):
 
     def _sequences(self, batch: Batch) -> tuple[Tensor, Tensor, Tensor]:
         """Return a batch's ids, the labels of their last positions, and its images."""
-        ids, labels, images = batch["input_ids"], batch.get("labels"), batch.get("pixel_values")
+        ids = batch["input_ids"]
+        labels = batch.get("labels")
+        images = batch.get("pixel_values")
         if labels is None:
             labels = nn.functional.pad(ids, (1, 0), value=IGNORED)  # from the image's last token
             prefix = ids.new_tensor(self._prefix).expand(len(ids), -1)
@@ -251,7 +255,8 @@ class VLMModule(PretrainingModule):
         if (text := batch.get("text_ids")) is not None:
             check_length(self.config, text.shape[1], "the length of the plain text's sequences")
             more = self._head_loss(self.model, text, input_ids=text)
-            total, count = total + more.total, count + more.tokens
+            total = total + more.total
+            count = count + more.tokens
         return total / count.clamp(min=1)
 
     def on_validation_epoch_start(self) -> None:
@@ -259,10 +264,13 @@ class VLMModule(PretrainingModule):
         self._earlier_images = []
 
     def measure(self, batch: Batch) -> Sums:
-        sums, swapped = self._scores(batch), self._scores(self._with_other_images(batch))
+        sums = self._scores(batch)
+        swapped = self._scores(self._with_other_images(batch))
         if "labels" in batch:
             sums["answer_tokens"] = (torch.as_tensor(sums["val_loss"][1]), len(batch["input_ids"]))
-        return sums | {name + SWAPPED: one for name, one in swapped.items() if name != "val_loss"}
+        return sums | {
+            name + SWAPPED: value for name, value in swapped.items() if name != "val_loss"
+        }
 
     def _scores(self, batch: Batch) -> Sums:
         mistakes: list[Tensor] = []
@@ -284,7 +292,9 @@ class VLMModule(PretrainingModule):
             return batch
         pool = [*images, *self._earlier_images]
         others = [
-            next((one for one in pool[at:] + pool[:at] if not one.equal(own)), own)
+            next(
+                (candidate for candidate in pool[at:] + pool[:at] if not candidate.equal(own)), own
+            )
             for at, own in enumerate(images)
         ]
         self._earlier_images = [images[-1].clone(), others[-1].clone()]
@@ -293,12 +303,13 @@ class VLMModule(PretrainingModule):
     def validation_examples(self, batch: Batch) -> Iterator[dict[str, Any]]:
         """Yield each picture with the caption or first answer that the model writes for it."""
         ids_BL, labels_BC, images = self._sequences(batch)
-        image_id, each = self.config.image_token_id, self.config.image_seq_length
+        image_id = self.config.image_token_id
+        each = self.config.image_seq_length
         counts = ((ids_BL == image_id).sum(1) // each).tolist()
         decode = functools.partial(self.tokenizer.decode, skip_special_tokens=True)
         for ids, labels, own in zip(ids_BL, labels_BC, images.split(counts), strict=True):
             unlabelled = int((labels != IGNORED).int().argmax())
-            answer = list(takewhile(lambda one: one != IGNORED, labels[unlabelled:].tolist()))
+            answer = list(takewhile(lambda label: label != IGNORED, labels[unlabelled:].tolist()))
             prompt = ids[None, : len(ids) - len(labels) + unlabelled]
             if not answer or not (seen := int((prompt == image_id).sum()) // each):
                 continue
@@ -339,7 +350,8 @@ class VLMModule(PretrainingModule):
     def example_forward(self, data: Mapping[str, Any]) -> int:
         """Call the parts one by one, because LLaVA finds an image's place by the ids' values."""
         llava = self.model if self._lora is None else self.model.get_base_model()
-        parts, side = llava.eval().model, self.config.vision_config.image_size
+        parts = llava.eval().model
+        side = self.config.vision_config.image_size
         patches = parts.vision_tower(torch.empty(data["batch_size"], 3, side, side))[0]
         images = parts.multi_modal_projector(patches[:, -self.config.image_seq_length :])
         length = len(self._prefix) - images.shape[1] + self._caption_length
@@ -347,10 +359,10 @@ class VLMModule(PretrainingModule):
         inputs = [torch.cat([images, embed(torch.zeros(len(images), length).long())], dim=1)]
         if data.get("text"):
             inputs.append(embed(torch.zeros(data["text_batch_size"], data["text_length"]).long()))
-        for one, unlabelled in zip(inputs, (len(self._prefix), 0), strict=False):
-            hidden = parts.language_model(inputs_embeds=one, use_cache=False)[0]
+        for embeddings, unlabelled in zip(inputs, (len(self._prefix), 0), strict=False):
+            hidden = parts.language_model(inputs_embeds=embeddings, use_cache=False)[0]
             self.model.lm_head(hidden[:, unlabelled:])
-        return sum(one.shape[:2].numel() for one in inputs)
+        return sum(embeddings.shape[:2].numel() for embeddings in inputs)
 
     def export_hf(self, folder: Path) -> None:
         """Write what `AutoModelForImageTextToText` and `AutoProcessor` load.
@@ -528,6 +540,6 @@ def _pixel_values(image_processor: Any, image: Any) -> Tensor:
 
 def _encode_caption(tokenizer: Any, image_id: int, length: int, text: str) -> tuple[Tensor, bool]:
     """Return a caption as `length` ids, padded with -100, and whether it was cut."""
-    ids = [one for one in tokenizer.encode(text, add_special_tokens=False) if one != image_id]
+    ids = [token for token in tokenizer.encode(text, add_special_tokens=False) if token != image_id]
     ids.append(tokenizer.eos_token_id)
     return torch.tensor((ids + [IGNORED] * length)[:length]), len(ids) > length

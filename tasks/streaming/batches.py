@@ -57,7 +57,9 @@ class Receipt:
     """
 
     def __init__(self, reader: int, state: dict[str, Any], account: Account) -> None:
-        self.reader, self.state, self.account = reader, state, account
+        self.reader = reader
+        self.state = state
+        self.account = account
 
 
 class Batches(IterableDataset[tuple[Any, Receipt]]):
@@ -67,8 +69,11 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
     def __init__(
         self, recipe: Recipe, plan: StreamPlan, window: int, max_skipped: float, mixing: Mixing
     ) -> None:
-        self._recipe, self._plan, self._mixing = recipe, plan, mixing
-        self._window, self._max_skipped = window, max_skipped
+        self._recipe = recipe
+        self._plan = plan
+        self._mixing = mixing
+        self._window = window
+        self._max_skipped = max_skipped
         self.start = 0  # batches before the first
         self.states: dict[int, dict[str, Any]] = {}  # by reader, from some batch before `start`
 
@@ -77,18 +82,19 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
         turn, readers = (process.id, process.num_workers) if process else (0, 1)
         reader = (self.start + turn) % readers
         first = len(range(reader, self.start, readers))  # this reader's batches before the start
-        plan, ingredients = self._plan, self._recipe.ingredients
+        plan = self._plan
+        ingredients = self._recipe.ingredients
         with ExitStack() as stack:
             mixtures = [
-                stack.enter_context(closing(self._mixture(one, reader, readers)))
-                for one in ingredients
+                stack.enter_context(closing(self._mixture(ingredient, reader, readers)))
+                for ingredient in ingredients
             ]
             feeds = [feed for mixture in mixtures for feed in mixture.feeds]
             state = self.states.get(reader, {"batches": 0, "feeds": []})
             for feed, stored in zip(feeds, state["feeds"], strict=False):
                 feed.restore(stored)
-            for mixture, one in zip(mixtures, ingredients, strict=True):
-                mixture.skip((first - state["batches"]) * one.count)
+            for mixture, ingredient in zip(mixtures, ingredients, strict=True):
+                mixture.skip((first - state["batches"]) * ingredient.count)
             for number in itertools.count(first):
                 account = Account()
                 for feed in feeds:
@@ -103,7 +109,8 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
                 yield batch, Receipt(reader, state, account)
 
     def _mixture(self, ingredient: Ingredient, reader: int, readers: int) -> Mixture:
-        plan, feeds = self._plan, []
+        plan = self._plan
+        feeds = []
         lanes = min(self._mixing.lanes, max(2, MIXTURE_LANES // len(ingredient.sources)))
         for source in ingredient.sources:
             # slots first: they stay disjoint whatever ranks and loader processes each learner has

@@ -52,7 +52,8 @@ class _Loader(DataLoader[Any]):
             collate_fn=_same,
             pin_memory=data.feeds_gpu if data.pin_memory is None else data.pin_memory,
         )
-        self._batches, self._data = batches, data
+        self._batches = batches
+        self._data = data
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
         self._batches.start, self._batches.states = self._data.begin()
@@ -111,17 +112,21 @@ class StreamDataModule(pl.LightningDataModule):
         super().__init__()
         self.prepare_data_per_node = False  # see `setup`
         check_settings(train=train, validation=validation, max_skipped=max_skipped, order=order)
-        self.train, self.validation, self.max_skipped = train, validation, max_skipped
+        self.train = train
+        self.validation = validation
+        self.max_skipped = max_skipped
         self.batch_size = whole_number("batch_size", batch_size)
         self.num_workers = num_workers
-        self.order, self.pin_memory = order, pin_memory
+        self.order = order
+        self.pin_memory = pin_memory
         self.shuffle_bytes = whole_number("shuffle_bytes", shuffle_bytes)
         self.seed = whole_number("seed", seed)
         self.shuffle_buffer = whole_number("shuffle_buffer", shuffle_buffer)
         self.validation_samples = validation_samples
         if validation_samples is not None:
             self.validation_samples = whole_number("validation_samples", validation_samples)
-        self.data_slot, self.num_data_slots = data_slot, num_data_slots
+        self.data_slot = data_slot
+        self.num_data_slots = num_data_slots
         self._plan()  # refuses a wrong slot before anything starts
         self.listed = Account()  # what listing the files has found
         self._read = TrainingAccount()
@@ -229,10 +234,11 @@ class StreamDataModule(pl.LightningDataModule):
         Raises:
             ValueError: there is no validation sample, or too many samples are bad.
         """
-        account, sources = Account(), ingredient.sources
+        account = Account()
+        sources = ingredient.sources
         inspectors = {
-            one.name: Inspector(one.name, len(one.files), account, self.max_skipped)
-            for one in sources
+            source.name: Inspector(source.name, len(source.files), account, self.max_skipped)
+            for source in sources
         }
 
         def feed(source: Source, mixing: Mixing) -> Feed:
@@ -277,7 +283,8 @@ class StreamDataModule(pl.LightningDataModule):
             raise SettingError("task.data.train is false, which only validates: name the data")
         is_mixed = self.order == MIXED
         mixing = Mixing(LANES if is_mixed else 1, self.shuffle_bytes, is_mixed)
-        plan, window = self._plan(), self.shuffle_buffer
+        plan = self._plan()
+        window = self.shuffle_buffer
         return _Loader(Batches(self.recipe(), plan, window, self.max_skipped, mixing), self)
 
     @property
@@ -371,7 +378,8 @@ class StreamDataModule(pl.LightningDataModule):
             return
         if _are_of(files, found):
             log.info("data: the checkpoint's position is in the sequential order, which goes on")
-            self.order, self.listed = SEQUENTIAL, Account()
+            self.order = SEQUENTIAL
+            self.listed = Account()
             for name in list(self.__dict__):
                 if isinstance(getattr(type(self), name, None), cached_property):
                     del self.__dict__[name]

@@ -41,7 +41,8 @@ def encode_conversation(
     except ValueError as error:
         raise BadSample("refused by the chat template", error) from None
     cuts = [f"{part} that the chat template drops" for part in getattr(encoded, "dropped", ())]
-    cuts += [f"{what} that is too long"] * was_cut
+    if was_cut:
+        cuts.append(f"{what} that is too long")
     return np.array([ids, labels], dtype=np.int64), images, cuts
 
 
@@ -58,7 +59,8 @@ def check_records(stream: RecordStream, count: int, account: Account, max_skippe
         ValueError: too many are bad, or none is good.
     """
     inspector = Inspector(stream.source.name, len(stream.files), account, max_skipped)
-    progress, good = ProgressLog(f"checking {stream.source.name}", "samples", count), 0
+    progress = ProgressLog(f"checking {stream.source.name}", "samples", count)
+    good = 0
     with closing(stream.items(Position(), epochs=1)) as items:
         for item in items:
             progress.advance()
@@ -79,7 +81,9 @@ class Feed:
     exact_samples: int  # `skip` reads through at most so many, and estimates the rest of the way
 
     def __init__(self, stream: RecordStream, inspector: Inspector, epochs: int | None) -> None:
-        self.stream, self.inspector, self._epochs = stream, inspector, epochs
+        self.stream = stream
+        self.inspector = inspector
+        self._epochs = epochs
         self.drawn = 0  # samples
         self.progress = 0.0  # epochs
         self._span = (0.0, 0.0)  # of the last record
@@ -106,7 +110,8 @@ class Feed:
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Go on with the sample that came after `state`."""
-        self.drawn, self.progress = state["drawn"], state["progress"]
+        self.drawn = state["drawn"]
+        self.progress = state["progress"]
         self._move(Position(*state["position"]))
 
     def skip(self, count: int) -> None:
@@ -164,7 +169,8 @@ class Feed:
 
     def _move(self, position: Position) -> None:
         self.close()
-        self._position, self._good_at = position, None
+        self._position = position
+        self._good_at = None
         self._items = self.stream.items(position, self._epochs)
 
     def _accept(self, item: Item, loaded: Any) -> bool:
@@ -202,7 +208,10 @@ class Mixture:
         """
         samples: list[Any] = []
         while self._open and (count is None or len(samples) < count):
-            feed = min(self._open, key=lambda one: (one.drawn + 0.5) / one.stream.source.weight)
+            feed = min(
+                self._open,
+                key=lambda candidate: (candidate.drawn + 0.5) / candidate.stream.source.weight,
+            )
             if (sample := feed.take()) is None:
                 self._open.remove(feed)
             else:
@@ -211,10 +220,8 @@ class Mixture:
 
     def skip(self, count: int) -> None:
         """Skip `count` samples; see `Feed.skip`."""
-        weights, before = (
-            [f.stream.source.weight for f in self.feeds],
-            [f.drawn for f in self.feeds],
-        )
+        weights = [f.stream.source.weight for f in self.feeds]
+        before = [f.drawn for f in self.feeds]
         total = sum(before) + count
         surely = total - len(weights)  # each is within half a sample per feed of its share of these
         drawn = [max(had, int(surely * w)) for had, w in zip(before, weights, strict=True)]

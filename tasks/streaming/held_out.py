@@ -49,7 +49,8 @@ class Slice(NamedTuple):
     def of_records(self, records: Iterator[Record]) -> Iterator[Record]:
         """Yield the held-out records if `is_kept`, and otherwise all the others. Further captions
         of a held-out image are held out too, up to an offset of twice `reach`."""
-        density, taken = float(self.density), set()
+        density = float(self.density)
+        taken = set()
         for record in records:
             if record.offset < self.reach and (record.number - 1) * _STEP % 1 < density:
                 taken.add(record.number)
@@ -87,7 +88,8 @@ class HeldOut:
         """Return the slice that is held out of this file, or None if it has none."""
         if file.url not in self.urls:
             return None
-        most, size = MAX_BYTES // len(self.urls), file.size or 0
+        most = MAX_BYTES // len(self.urls)
+        size = file.size or 0
         if chunks.access != "stream":
             share = min(Fraction(1), most / self.density / max(1, size))
             return Slice(self.density, math.ceil(share * chunks.count), self.is_kept)

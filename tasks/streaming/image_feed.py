@@ -67,8 +67,10 @@ class ImageFeed(Feed):
         chat: EncodeConversation | None = None,
     ) -> None:
         super().__init__(stream, inspector, epochs)
-        self._transform, self._chat = transform, chat
-        self._label, self._run = -1, 0
+        self._transform = transform
+        self._chat = chat
+        self._last_label = -1
+        self._same_in_a_row = 0
 
     def take(self) -> Sample | None:
         return self._next(decodes=True)
@@ -88,7 +90,7 @@ class ImageFeed(Feed):
             self.drawn += 1
             read = self.inspector.account.read
             read["images"] += len(sample.pixels)
-            if not item.record.size:  # read only now
+            if not item.record.size:  # its images lie in other files, which were read only now
                 read["bytes"] += sum(map(len, example.images))
             self._watch_order(example.label)
             return sample
@@ -96,7 +98,10 @@ class ImageFeed(Feed):
         return None
 
     def _sample(self, item: Item, example: images.Example, decodes: bool) -> Sample:
-        stored, tokens, cuts, epoch = example.images, None, list[str](), item.position.epoch
+        stored = example.images
+        tokens = None
+        cuts = list[str]()
+        epoch = item.position.epoch
         if example.messages and self._chat is not None:
             tokens, kept, cuts = encode_conversation(self._chat, example.messages)
             check_answer(tokens[1])
@@ -108,22 +113,28 @@ class ImageFeed(Feed):
         elif len(example.captions) > 1:
             cuts = ["caption of several lines: each epoch takes one"]
         caption = example.captions[epoch % len(example.captions)] if example.captions else ""
-        pixels = [self._pixels(one) if decodes else one for one in stored]
+        pixels = [self._pixels(image) if decodes else image for image in stored]
         return Sample(item.record.name, epoch, pixels, caption, example.label, tokens, set(cuts))
 
     def _pixels(self, stored: bytes) -> Tensor | bytes:
         pixels = self._transform(images.decode_image(stored))
-        return stored if self._epochs is not None and len(stored) < pixels.nbytes else pixels
+        stays_in_memory = self._epochs is not None  # a validation set
+        return stored if stays_in_memory and len(stored) < pixels.nbytes else pixels
 
     def _watch_order(self, label: int) -> None:
-        if label < 0 or self._epochs is not None or self._run == SORTED_RUN:
+        """Warn once if the training images seem to be sorted by their class."""
+        is_validation = self._epochs is not None
+        has_warned = self._same_in_a_row == SORTED_RUN
+        if label < 0 or is_validation or has_warned:
             return
-        self._label, self._run = label, self._run + 1 if label == self._label else 1
-        if self._run == SORTED_RUN:
+        self._same_in_a_row = self._same_in_a_row + 1 if label == self._last_label else 1
+        self._last_label = label
+        if self._same_in_a_row == SORTED_RUN:
             log.warning(
                 "data: %d images in a row of %s are of one class. If it is sorted, write more "
                 "shards, or raise task.data.shuffle_buffer and shuffle_bytes",
-                *(SORTED_RUN, self.inspector.source),
+                SORTED_RUN,
+                self.inspector.source,
             )
 
 
@@ -146,30 +157,33 @@ class ImageCollate:
         batch: dict[str, Any] = {"class_names": self.class_names} if self.class_names else {}
         pixels = [
             self.transform(images.decode_image(image)) if isinstance(image, bytes) else image
-            for one in samples
-            for image in one.pixels
+            for sample in samples
+            for image in sample.pixels
         ]
         if pixels:
             batch["pixel_values"] = torch.stack(pixels)
-        if any(one.tokens is not None for one in samples):
+        if any(sample.tokens is not None for sample in samples):
             return batch | self._conversations(samples)
         if self.encode_caption is None:
-            return batch | {"labels": torch.tensor([one.label for one in samples])}
-        rows = [self.encode_caption(one.caption) for one in samples]
-        for one, (ids, was_cut) in zip(samples, rows, strict=True):
+            return batch | {"labels": torch.tensor([sample.label for sample in samples])}
+        rows = [self.encode_caption(sample.caption) for sample in samples]
+        for sample, (ids, was_cut) in zip(samples, rows, strict=True):
             if was_cut:
-                one.cuts.add(f"caption of more than {len(ids)} tokens")
+                sample.cuts.add(f"caption of more than {len(ids)} tokens")
         return batch | {"input_ids": torch.stack([ids for ids, _ in rows])}
 
     def training(
         self, samples: list[list[Any]], key: tuple[int, ...], account: Account
     ) -> dict[str, Any]:
         """Collate a training batch of images and any text sequences, and record what was cut."""
-        batch = self(samples[0])
-        for one in samples[0]:
-            for reason in sorted(one.cuts) if one.epoch == 0 else ():
-                account.note("cut", reason, one.name)
-        if samples[1:]:
+        of_images = samples[0]
+        batch = self(of_images)
+        for sample in of_images:
+            if sample.epoch == 0:  # later epochs would count the same cuts again
+                for reason in sorted(sample.cuts):
+                    account.note("cut", reason, sample.name)
+        has_text = len(samples) > 1
+        if has_text:
             if any(ids.ndim > 1 for ids in samples[1]):
                 raise SettingError("task.data.text has token ids with labels; allowed: plain text")
             batch["text_ids"] = torch.from_numpy(np.stack(samples[1]))
@@ -178,11 +192,15 @@ class ImageCollate:
     def _conversations(self, samples: Sequence[Sample]) -> dict[str, Tensor]:
         assert self.chat is not None
         rows = []
-        for one in samples:
-            if (tokens := one.tokens) is None:
-                tokens, _, cuts = encode_conversation(self.chat, captioned(one.caption), "caption")
-                one.cuts.update(cuts)
+        for sample in samples:
+            tokens = sample.tokens
+            if tokens is None:
+                tokens, _, cuts = encode_conversation(
+                    self.chat, captioned(sample.caption), "caption"
+                )
+                sample.cuts.update(cuts)
             rows.append(torch.from_numpy(tokens.T))
-        ids, labels = torch.nn.utils.rnn.pad_sequence(rows, True, IGNORED).unbind(2)
+        padded = torch.nn.utils.rnn.pad_sequence(rows, batch_first=True, padding_value=IGNORED)
+        ids, labels = padded.unbind(2)
         mask = (ids != IGNORED).long()
         return {"input_ids": ids * mask, "labels": labels.contiguous(), "attention_mask": mask}

@@ -74,7 +74,8 @@ class ClassStreamDataModule(_ImageDataModule):
         **common: Any,
     ) -> None:
         super().__init__(train, data_slot=data_slot, num_data_slots=num_data_slots, **common)
-        self._classes, self._columns = classes, (image_column, label_column)
+        self._classes = classes
+        self._columns = (image_column, label_column)
 
     @cached_property
     def classes(self) -> tuple[str, ...]:
@@ -96,8 +97,9 @@ class ClassStreamDataModule(_ImageDataModule):
 
     def _draw_validation(self, sources: Sequence[Source]) -> list[Sample]:
         samples = super()._draw_validation(sources)
-        labels = [one.label for one in samples]
-        seen, is_cut = len(set(labels)), len(samples) == self.validation_samples
+        labels = [sample.label for sample in samples]
+        seen = len(set(labels))
+        is_cut = len(samples) == self.validation_samples
         if is_cut and 2 * seen <= min(len(self.classes), len(labels) // 4):
             log.warning(
                 "data: the validation data seems sorted by class: its first %d images have only %d "
@@ -146,7 +148,8 @@ class CaptionStreamDataModule(_ImageDataModule):
         super().__init__(train, data_slot=data_slot, num_data_slots=num_data_slots, **common)
         check_settings(zero_shot=zero_shot, text=text, text_batch_size=text_batch_size)
         self.zero_shot = None if self.validation is False else zero_shot
-        self.text, self._classes = None if train is False else text, classes
+        self.text = None if train is False else text
+        self._classes = classes
         self.text_batch_size = whole_number("text_batch_size", text_batch_size)
         self.text_length = whole_number("text_length", text_length)
         self._formats = ImageFormats(None, image_column, caption_column, image_folder=image_folder)
@@ -191,7 +194,8 @@ class CaptionStreamDataModule(_ImageDataModule):
         return loaders if len(loaders) > 1 else loaders[0]
 
     def _captioned(self, train: bool) -> ImageCollate:
-        encode, chat = self.from_module("encode_caption"), self.offered("encode_conversation")
+        encode = self.from_module("encode_caption")
+        chat = self.offered("encode_conversation")
         return self._collate(train, encode_caption=encode, chat=chat)
 
     @cached_property

@@ -95,7 +95,8 @@ class Lane:
         """
         is_packed = self.file.has_suffix(*COMPRESSIONS)
         length = (self.file.size or 2**30) * (COMPRESSION_RATIO if is_packed else 1)
-        total, before = sum(piece.width for piece in self.pieces), 0.0
+        total = sum(piece.width for piece in self.pieces)
+        before = 0.0
         for number, piece in enumerate(self.pieces):
             width = piece.width / total
             if number >= start.piece and before + width >= wanted:
@@ -125,9 +126,13 @@ class Lane:
 def shuffled_on_disk(records: Iterator[Record], seed: Sequence[int], most: int) -> Iterator[Record]:
     """Shuffle records through a temporary file, `most` bytes of them at a time. Each takes over the
     progress of the record whose place it gets."""
-    draw, progress = np.random.default_rng(seed), ProgressLog("shuffling", "rows")
+    draw = np.random.default_rng(seed)
+    progress = ProgressLog("shuffling", "rows")
     for first in records:
-        starts, dones, offsets, damage = array("q", [0]), array("d"), array("q"), []
+        starts = array("q", [0])
+        dones = array("d")
+        offsets = array("q")
+        damage = []
         with tempfile.TemporaryFile() as spool:
             for record in itertools.chain([first], records):
                 if isinstance(record.value, BadSample):

@@ -57,9 +57,10 @@ def read_mixture(value: Any, setting: str) -> list[Component]:
         entries = [{"path": value}]
     found = []
     for entry in entries or [{}]:
-        path, weight = entry.get("path"), entry.get("weight", 1)
+        path = entry.get("path")
+        weight = entry.get("weight", 1)
         paths = list(path) if _is_list(path) else [path]  # type: ignore[arg-type]
-        are_paths = all(isinstance(one, str | os.PathLike) and str(one) for one in paths)
+        are_paths = all(isinstance(path, str | os.PathLike) and str(path) for path in paths)
         if not (paths and are_paths) or set(entry) - {
             "path",
             "weight",
@@ -82,8 +83,8 @@ def read_mixture(value: Any, setting: str) -> list[Component]:
         found.append(
             Component(tuple(map(str, paths)), weight, tuple(map(str, subsets)), split, revision)
         )
-    total = sum(one.weight for one in found)
-    return [replace(one, weight=one.weight / total) for one in found]
+    total = sum(source.weight for source in found)
+    return [replace(source, weight=source.weight / total) for source in found]
 
 
 def _has_named_sets(value: Any) -> bool:
@@ -126,7 +127,8 @@ def check_settings(**settings: Any) -> None:
         raise SettingError(f"task.data.token_dtype is {dtype!r}, allowed are {TOKEN_DTYPES}")
     if (order := settings.get("order", MIXED)) not in ORDERS:
         raise SettingError(f"task.data.order is {order!r}, allowed are {ORDERS}")
-    text, rows = settings.get("text"), settings.get("text_batch_size", 0)
+    text = settings.get("text")
+    rows = settings.get("text_batch_size", 0)
     if text and not rows:
         raise SettingError(
             f"task.data.text is {text!r}, but task.data.text_batch_size is 0: say how many "

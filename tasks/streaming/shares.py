@@ -31,7 +31,8 @@ HELD_OUT_FILES = 10_000  # at most, of those that are one sample each
 SHARD_ROWS = 20  # files with fewer rows are held out whole,
 SHARD_BYTES = 2**13  # and so are smaller ones of plain text or tokens
 PIECES = 256  # few files are cut into about so many pieces in all,
-PIECE_BYTES, PIECE_ROWS = 2**15, 40  # of at least this size
+PIECE_BYTES = 2**15  # the least size of a piece
+PIECE_ROWS = 40  # the least rows of a piece
 SMALL_BYTES = 2**28  # a source up to this size may be read whole in order to shuffle it
 
 
@@ -82,7 +83,8 @@ class Source:
         files = _shuffled(files)
         sample = sorted(with_sizes(files[:5]), key=lambda file: file.size or 0)
         has_shards, piece_bytes = _survey(sample[-1], opener)
-        usual, most = sample[len(sample) // 2].size or 0, PIECES // len(files)
+        usual = sample[len(sample) // 2].size or 0
+        most = PIECES // len(files)
         pieces = max(1, min(most, usual // piece_bytes)) if piece_bytes else 1
         return cls(
             name,
@@ -132,7 +134,8 @@ class Source:
             are_samples = self.files[0].pieces or self.files[0].has_suffix(*IMAGE_SUFFIXES)
             most = HELD_OUT_FILES if are_samples else 1
         border = 1 - min(SHARE, Fraction(most, int(self.borders[-1])))
-        train, held = replace(self, part=Part(end=border)), replace(self, part=Part(start=border))
+        train = replace(self, part=Part(end=border))
+        held = replace(self, part=Part(start=border))
         return train, held, self._in_words(1 - border)
 
     def share(self, part: Part, index: int, count: int) -> Part:
@@ -141,7 +144,8 @@ class Source:
         For streamed files, a border moves by up to a sixteenth of a share to the nearest end of a
         file, so that two readers do not both fetch that file.
         """
-        own, length = part.share(index, count), int(self.borders[-1])
+        own = part.share(index, count)
+        length = int(self.borders[-1])
 
         def moved(place: Fraction) -> Fraction:
             nearest = int(self.borders[np.abs(self.borders - float(place * length)).argmin()])
@@ -167,7 +171,8 @@ class Source:
         """Return the share of one file that lies in `part`. If the file has enough `chunks`, layers
         end at chunk borders, so that no row group is fetched twice."""
         start, end = map(int, self.borders[number : number + 2])
-        layers, steps = self.layers, max(self.layers, chunks)
+        layers = self.layers
+        steps = max(self.layers, chunks)
 
         def in_file(place: Fraction) -> Fraction:
             layer, rest = divmod(place * layers, 1)

@@ -57,7 +57,8 @@ def find_sources(
     """
     given = find_validation(validation, "validation", formats, account, order) if validation else []
     taken = {file.identity for source in given for file in source.files}
-    found, held_out = Sources([], list(given)), []
+    found = Sources([], list(given))
+    held_out = []
     for component in [] if train is False else read_mixture(train, "task.data.train"):
         roles = _listed(component, "train", formats, account, order)
         files = [file for file in roles.train if not taken or file.identity not in taken]
@@ -70,7 +71,7 @@ def find_sources(
         account.sources.insert(len(found.train), _describe("train", source))
         if given or validation is False:
             used = [file for file in roles.validation if file.identity in taken]
-            why = "a validation set" + " beside the one that is named" * bool(given)
+            why = "a validation set beside the one that is named" if given else "a validation set"
             keep(roles.validation, used, why, account)
         elif roles.validation:
             found.validation.append(_source(component, roles.validation, formats, order))
@@ -188,12 +189,15 @@ def _listed(
     component: Component, role: str, formats: Formats, account: Account, order: str
 ) -> Roles:
     """List a component's files by role. A setting for validation gives only validation files."""
-    setting, validates = f"task.data.{role}", role in ("validation", "zero_shot")
+    setting = f"task.data.{role}"
+    validates = role in ("validation", "zero_shot")
     choose = formats.select if order == MIXED else formats.select_by_suffix
     named = (component.subsets, component.split, component.revision)
     if any(named) or all(map(is_hub_name, component.paths)):
         sets = [dataset_files(path, *named, setting) for path in component.paths]
-        train, held, test = ([f for one in sets for f in one[r]] for r in (TRAIN, VALIDATION, TEST))
+        train, held, test = (
+            [f for files in sets for f in files[r]] for r in (TRAIN, VALIDATION, TEST)
+        )
         if validates:
             train, held = [], train if component.split else held or test or train
         else:

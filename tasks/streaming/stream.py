@@ -115,8 +115,12 @@ class RecordStream:
         mixing: Mixing = Mixing(),  # noqa: B008 (a tuple)
         held_out: HeldOut | None = None,
     ) -> None:
-        self.source, self.mixing, self._part, self._held_out = source, mixing, part, held_out
-        self._opener, self._window = opener, window
+        self.source = source
+        self.mixing = mixing
+        self._part = part
+        self._held_out = held_out
+        self._opener = opener
+        self._window = window
         self._seed = [seed, int(part.start * 2**62)]  # no two readers shuffle alike
         self.files, self._shares = source.files_in(part)
         self._groups = math.ceil(len(self.files) / mixing.lanes)
@@ -128,11 +132,14 @@ class RecordStream:
         An epoch without records also ends the stream.
         """
         while epochs is None or start.epoch < epochs:
-            is_whole, is_empty, before = not any(start[1:]), True, None
+            is_whole = not any(start[1:])
+            is_empty = True
+            before = None
             with closing(self._stored(start)) as stored:
                 while window := self._take(stored):
                     is_empty = False
-                    at, last = window[0].position, window[-1].progress
+                    at = window[0].position
+                    last = window[-1].progress
                     begin = self._progress_at(window[0]) if before is None else before
                     before = window[0].progress if before is None else before
                     order = self._order(len(window), _RECORDS, *at[:4])
@@ -143,7 +150,8 @@ class RecordStream:
                         position = Position(*at[:4], taken, at.lanes)
                         span = borders[taken], borders[taken + 1]
                         yield Item(window[order[taken]].record, position, progress, span)
-                    start, before = start._replace(taken=0), last
+                    start = start._replace(taken=0)
+                    before = last
                     window.clear()  # before the next one is read
             if is_whole and is_empty:
                 return
@@ -151,7 +159,8 @@ class RecordStream:
 
     def position_at(self, progress: float) -> Position:
         """Return the position after `progress` epochs, reading only the chunks around it."""
-        epoch, rest = int(progress), progress % 1
+        epoch = int(progress)
+        rest = progress % 1
         order = self._order(len(self.files), _FILES, epoch)
         ends = np.cumsum(self._shares[order])[self._first_file(np.arange(self._groups) + 1) - 1]
         group = min(int(np.searchsorted(ends, rest, "right")), self._groups - 1)
@@ -191,7 +200,8 @@ class RecordStream:
 
     def _lanes(self, own: np.ndarray, epoch: int, stack: ExitStack) -> list[Lane]:
         """Open a group's files, and give each a number of lanes that suits its size."""
-        lanes, total = [], float(self._shares[own].sum())
+        lanes = []
+        total = float(self._shares[own].sum())
         numbers = self.files[own].tolist()
         files = with_sizes([self.source.files[number] for number in numbers])
         for number, file, share in zip(numbers, files, self._shares[own].tolist(), strict=True):
@@ -207,7 +217,8 @@ class RecordStream:
         is_worth = self.source.is_small and len(lanes) < min(FEW_LANES, max(2, self.mixing.lanes))
         for index, lane in enumerate(lanes if self.mixing.is_thorough else ()):
             if lane.chunks.has_paths or (is_worth and lane.chunks.access != "range"):
-                seed, most = [*self._seed, _ON_DISK, epoch, index], DISK_BYTES // len(lanes)
+                seed = [*self._seed, _ON_DISK, epoch, index]
+                most = DISK_BYTES // len(lanes)
                 lane.shuffle = partial(shuffled_on_disk, seed=seed, most=most)
         return lanes
 
@@ -215,7 +226,7 @@ class RecordStream:
         self, lanes: list[Lane], start: Position, progress: float, wanted: float
     ) -> Iterator[Item]:
         """Yield the records of a group, always from the lane that is furthest behind."""
-        cursors = [Cursor(*one) for one in start.lanes] or [Cursor(start.chunk, start.record)]
+        cursors = [Cursor(*lane) for lane in start.lanes] or [Cursor(start.chunk, start.record)]
         cursors += [Cursor()] * (len(lanes) - len(cursors))
         dones = [0.0] * len(lanes)
         heads: list[tuple[float, int, float, Record, Iterator[Any]]] = []
@@ -237,12 +248,14 @@ class RecordStream:
                 for index in wave:
                     is_begun = any(cursors[index]) or wanted > progress
                     records = lanes[index].records(cursors[index], (wanted - progress) / share)
-                    dones[index] = advance(index, stack.enter_context(closing(records))) * is_begun
+                    advanced = advance(index, stack.enter_context(closing(records)))
+                    dones[index] = advanced if is_begun else 0
                 reached = progress + sum(lanes[index].share * dones[index] for index in wave)
                 while heads:
                     _, index, done, record, rest = heapq.heappop(heads)
                     reached += lanes[index].share * (done - dones[index])
-                    dones[index], (piece, at, _) = done, cursors[index]
+                    dones[index] = done
+                    (piece, at, _) = cursors[index]
                     position = Position(start.epoch, start.file, piece, at, 0, tuple(cursors))
                     yield Item(record, position, reached)
                     advance(index, rest)
@@ -259,7 +272,8 @@ class RecordStream:
         return [range(index, len(lanes), count) for index in range(count)]
 
     def _take(self, items: Iterator[Item]) -> list[Item]:
-        window, size = [], 0
+        window = []
+        size = 0
         for item in itertools.islice(items, self._window):
             window.append(item)
             if (size := size + item.record.size) >= self.mixing.memory_bytes:

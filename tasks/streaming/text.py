@@ -109,7 +109,8 @@ class TextStreamDataModule(StreamDataModule):
 
     @property
     def _text(self) -> Ingredient:
-        shape, chat = (self.sequence_length, self.batch_size), self.offered("encode_conversation")
+        shape = (self.sequence_length, self.batch_size)
+        chat = self.offered("encode_conversation")
         return text_ingredient(self, self.sources.train, self.formats, *shape, self._encoder, chat)
 
     def _draw_validation(self, sources: Sequence[Source]) -> list[np.ndarray]:
@@ -127,10 +128,10 @@ def _collate(
 
 def _pad(sequences: list[np.ndarray], length: int, end: int | None) -> dict[str, Tensor]:
     rows = np.full((3, len(sequences), length), IGNORED)
-    for at, one in enumerate(sequences):
-        rows[:, at, : one.shape[-1]] = with_labels(one, end)
+    for at, sequence in enumerate(sequences):
+        rows[:, at, : sequence.shape[-1]] = with_labels(sequence, end)
     ids, labels, positions = torch.from_numpy(rows)
     batch = {"input_ids": ids.clamp(min=0), "labels": labels.clone()}
-    if any(one.ndim == 2 for one in sequences):
+    if any(sequence.ndim == 2 for sequence in sequences):
         batch["position_ids"] = positions.clamp(min=0)
     return batch

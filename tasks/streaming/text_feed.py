@@ -83,24 +83,25 @@ class TextFeed(Feed):
     ) -> None:
         super().__init__(stream, inspector, epochs)
         self.exact_samples = max(1, EXACT_TOKENS // length)
-        self._length, self._encoder, self._vocabulary, self._chat = (
-            length,
-            encoder,
-            vocabulary,
-            chat,
-        )
+        self._length = length
+        self._encoder = encoder
+        self._vocabulary = vocabulary
+        self._chat = chat
         self._ahead: deque[_Document] = deque()
         self._offset = 0  # tokens that are used of the document at the position
         self._serial = 0
         self._middles: dict[int, _Middle] = {}  # by their turn, the oldest first
-        self._tokens, self._unknown, self._has_warned = 0, 0, False
+        self._tokens = 0
+        self._unknown = 0
+        self._has_warned = False
 
     def take(self) -> np.ndarray | None:
         turn = self.drawn % TURNS
         if self._middles and turn not in self._middles and self._nears_end():
             turn = list(self._middles)[self.drawn % len(self._middles)]
         sequence = self._from_middle(turn) if turn in self._middles else self._packed(turn)
-        self.drawn += sequence is not None
+        if sequence is not None:
+            self.drawn += 1
         return sequence
 
     @property
@@ -127,8 +128,8 @@ class TextFeed(Feed):
         if self._middles:
             state["oldest"] = next(iter(self._middles.values())).position.plain()
             state["middles"] = [
-                [turn, self._serial - one.serial, one.start, one.end]
-                for turn, one in self._middles.items()
+                [turn, self._serial - middle.serial, middle.start, middle.end]
+                for turn, middle in self._middles.items()
             ]
         return state
 
@@ -140,7 +141,8 @@ class TextFeed(Feed):
         self._items = self.stream.items(Position(*state["oldest"]), self._epochs)
         for age, item in zip(range(max(waiting), -1, -1), self._items, strict=False):
             if age in waiting:
-                (turn, start, end), ids = waiting[age], self._encoded([item])[0].ids
+                (turn, start, end) = waiting[age]
+                ids = self._encoded([item])[0].ids
                 self._middles[turn] = _Middle(
                     item.position, ids, self._serial - age, start, end, item.span
                 )
@@ -148,7 +150,7 @@ class TextFeed(Feed):
                 self._ahead += self._encoded([item])
 
     def _waiting(self) -> int:
-        return sum(one.end - one.start for one in self._middles.values()) // self._length
+        return sum(middle.end - middle.start for middle in self._middles.values()) // self._length
 
     def _move(self, position: Position) -> None:
         super()._move(position)
@@ -165,7 +167,8 @@ class TextFeed(Feed):
         return middle.ids[middle.start - self._length : middle.start].astype(np.int64)
 
     def _packed(self, turn: int) -> np.ndarray | None:
-        parts, missing = [], self._length
+        parts = []
+        missing = self._length
         while missing and (self._ahead or self._read_ahead()):
             item, _, ids, _ = document = self._ahead[0]
             if ids.ndim == 2 and ids.shape[1] > missing:
@@ -176,7 +179,8 @@ class TextFeed(Feed):
                 self._offset += parts[-1].shape[-1]
             whole = (ids.shape[-1] - self._offset) // self._length
             if whole > 1 and self.stream.mixing.is_thorough:
-                start, self._offset = self._offset, self._offset + whole * self._length
+                start = self._offset
+                self._offset = self._offset + whole * self._length
                 self._middles[turn] = _Middle(
                     item.position, ids, self._serial, start, self._offset, item.span
                 )
@@ -184,7 +188,8 @@ class TextFeed(Feed):
                 self._position = item.position
             else:
                 self._position = item.position._replace(taken=item.position.taken + 1)
-                self._offset, self._serial = 0, self._serial + 1
+                self._offset = 0
+                self._serial = self._serial + 1
                 self._ahead.popleft()
         if missing and not self._ahead:
             self._at_end()
@@ -201,8 +206,9 @@ class TextFeed(Feed):
         item, loaded, ids, cuts = document
         if not self._accept(item, loaded):
             return False
-        account, name = self.inspector.account, item.record.name
-        account.read["documents"] += isinstance(loaded.content, str)
+        account = self.inspector.account
+        name = item.record.name
+        account.read["documents"] += 1 if isinstance(loaded.content, str) else 0
         if item.position.epoch:
             return True
         for reason in cuts:
@@ -216,7 +222,8 @@ class TextFeed(Feed):
             self.inspector.account.note(
                 "cut", "tokens that the tokenizer does not know", name, count
             )
-        self._tokens, self._unknown = self._tokens + len(is_unknown), self._unknown + count
+        self._tokens = self._tokens + len(is_unknown)
+        self._unknown = self._unknown + count
         if self._unknown > max(100, MANY_UNKNOWN * self._tokens) and not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -227,18 +234,21 @@ class TextFeed(Feed):
 
     def _nears_end(self) -> bool:
         """Return whether the next sequence may end the epoch, so `_middles` must go first."""
-        tokens, index = -self._offset, 0
+        tokens = -self._offset
+        index = 0
         while tokens < self._length:
             if index == len(self._ahead) and not self._read_ahead():
                 return True
             item, _, ids, _ = self._ahead[index]
             if item.position.epoch > self._position.epoch or index > MAX_AHEAD:
                 return True
-            tokens, index = tokens + ids.shape[-1], index + 1
+            tokens = tokens + ids.shape[-1]
+            index = index + 1
         return False
 
     def _read_ahead(self) -> bool:
-        items, size = [], 0
+        items = []
+        size = 0
         for item in self._items:
             items.append(item)
             if (size := size + item.record.size + 256) >= ENCODED_BYTES:  # empty ones count too
@@ -248,22 +258,29 @@ class TextFeed(Feed):
 
     def _encoded(self, items: list[Item]) -> list[_Document]:
         loaded = [attempt(item.record.load) for item in items]
-        plain = (one.content for one in loaded if isinstance(one, Text) and not one.messages)
+        plain = (
+            content.content
+            for content in loaded
+            if isinstance(content, Text) and not content.messages
+        )
         texts = [content for content in plain if isinstance(content, str)]
         if texts and self._encoder is None:
             raise SettingError(
                 "the data is text, but the LightningModule has no `tokenizer`: give "
                 "task.data.tokenizer"
             )
-        encoded, documents = iter(self._encoder.arrays(texts) if self._encoder else ()), []
-        for item, one in zip(items, loaded, strict=True):
+        encoded = iter(self._encoder.arrays(texts) if self._encoder else ())
+        documents = []
+        for item, content in zip(items, loaded, strict=True):
             try:
-                ids, cuts = fail(one) if isinstance(one, BadSample) else self._ids(one, encoded)
+                ids, cuts = (
+                    fail(content) if isinstance(content, BadSample) else self._ids(content, encoded)
+                )
             except BadSample as error:
                 documents.append(_Document(item, error, np.empty(0, np.int64)))
             else:
                 self._check(ids if ids.ndim == 1 else ids[0], item.record.name)
-                documents.append(_Document(item, one, ids, cuts))
+                documents.append(_Document(item, content, ids, cuts))
         return documents
 
     def _ids(self, text: Text, encoded: Iterator[np.ndarray]) -> tuple[np.ndarray, list[str]]:

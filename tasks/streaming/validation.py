@@ -25,17 +25,20 @@ def draw_validation(
         for bunches in map(_bunches, sources)
         for bunch in bunches
     ]
-    has_several, samples = len(feeds) > 1, list[Any]()
+    has_several = len(feeds) > 1
+    samples = list[Any]()
     feeds.sort(key=lambda feed: feed.stream.source.weight)  # large ones make up for small ones
     while feeds and len(samples) != count:
         weight = sum(feed.stream.source.weight for feed in feeds)
         for feed in list(feeds):
-            own, quota = feed.stream.source.weight, None
+            own = feed.stream.source.weight
+            quota = None
             if count is not None:
                 missing = count - len(samples)
                 quota = min(missing, max(1, round(missing * own / weight)))
             taken = _take(feed, quota)
-            samples, weight = samples + taken, weight - own
+            samples = samples + taken
+            weight = weight - own
             if len(taken) != quota:
                 feeds.remove(feed)
     if has_several:  # a contrastive loss depends on what shares a batch

@@ -35,17 +35,20 @@ def own_documents(
         kept[order] = document
         firsts += [(document.name, document.digest)] if count < 1000 else []
         size = len(document.text)
-        held, total, count = held + size, total + size, count + 1
+        held = held + size
+        total = total + size
+        count = count + 1
         if held > 2 * max_bytes:
-            kept, held = _lowest(kept, max_bytes), max_bytes
-            seen = {one.digest for one in kept.values()}
+            kept = _lowest(kept, max_bytes)
+            held = max_bytes
+            seen = {document.digest for document in kept.values()}
     used = list(_lowest(kept, max_bytes).values())
     if total > max_bytes and used:
         reason = (
             f"beyond task.data.max_bytes: {max_bytes / 1e6:.3g} of {total / 1e6:.3g} MB are used; "
             "raise it, or stream all of it with task=causal_lm"
         )
-        whole = {one.digest for one in used}
+        whole = {document.digest for document in used}
         name = next((name for name, digest in firsts if digest not in whole), used[-1].name)
         account.note("cut", reason, name, count - len(used) + 1)
     return used
@@ -70,13 +73,15 @@ def split_own(
             if document.digest in taken:
                 account.note("skipped", "also in the validation set", document.name)
         account.held_out = "the files that are named for validation"
-        return [one for one in documents if one.digest not in taken], held_out
-    held_out = [one for one in documents if is_validation(one, percent)]
+        return [document for document in documents if document.digest not in taken], held_out
+    held_out = [document for document in documents if is_validation(document, percent)]
     if least_bytes <= _size(held_out) <= _size(documents) // 2:
         account.held_out = f"{len(held_out):,} of {len(documents):,} documents"
-        return [one for one in documents if not is_validation(one, percent)], held_out
+        return [
+            document for document in documents if not is_validation(document, percent)
+        ], held_out
     account.held_out = f"the last {percent}% of each document"
-    halves = [_cut(one, len(one.text) * (100 - percent) // 100) for one in documents]
+    halves = [_cut(document, len(document.text) * (100 - percent) // 100) for document in documents]
     return [head for head, _ in halves if head.text], [end for _, end in halves if end.text]
 
 
@@ -85,7 +90,9 @@ def _read(
 ) -> Iterator[tuple[bytes, Document]]:
     """Yield (hash of the stored text, document). A document's group is its file's folder."""
     for file, name, text in own.read(files, FORMATS, account):
-        group = next((one for one in file.name.split("/")[:-1] if not role_of_folder(one)), TOP)
+        group = next(
+            (folder for folder in file.name.split("/")[:-1] if not role_of_folder(folder)), TOP
+        )
         if isinstance(text.content, np.ndarray):
             account.read["tokens"] += len(text.content)
             document = Document(name, text.content.astype(IDS).tobytes(), group, is_ids=True)
@@ -98,7 +105,8 @@ def _read(
 
 def _lowest(documents: dict[bytes, Document], max_bytes: int) -> dict[bytes, Document]:
     """Keep the documents with the lowest keys, up to `max_bytes`. The last one is cut to fit."""
-    found, left = {}, max_bytes
+    found = {}
+    left = max_bytes
     for key in sorted(documents):
         if (head := _cut(documents[key], left)[0]).text:
             found[key] = head

@@ -22,7 +22,11 @@ def poison(module: nn.Module, values: str, factor: float | None = None) -> None:
     "nan" makes them NaN, and "huge" multiplies them by `factor`. "bit" sets the top exponent bit of
     one weight.
     """
-    trained = [local_part(one.detach()) for one in module.parameters() if one.requires_grad]
+    trained = [
+        local_part(parameter.detach())
+        for parameter in module.parameters()
+        if parameter.requires_grad
+    ]
     if values == "bit":
         largest = max(trained, key=torch.numel)
         weight = largest[(0,) * largest.ndim]
@@ -38,7 +42,9 @@ class Poisoning:
     def __init__(
         self, module: Any, values: str, factor: float | None = None, steps: int | None = None
     ) -> None:
-        self._module, self._values, self._factor = module, values, factor
+        self._module = module
+        self._values = values
+        self._factor = factor
         self._left = steps or 1
         self._hooks = []
         self._rates: list[tuple[dict[str, Any], Any]] = []
@@ -59,7 +65,7 @@ class Poisoning:
         return True
 
     def _raise_rates(self, optimizer: Optimizer, *_: Any) -> None:
-        self._rates = [(one, one["lr"]) for one in optimizer.param_groups]
+        self._rates = [(group, group["lr"]) for group in optimizer.param_groups]
         for group, rate in self._rates:
             group["lr"] = rate * (self._factor or RATE)
 

@@ -30,9 +30,9 @@ def trained_tensors(values: Mapping[str, Any]) -> list[TensorInfo]:
     kinds = dict.fromkeys(head_names(module), "head")
     kinds |= dict.fromkeys(embedding_names(module), "embedding")
     return [
-        TensorInfo(name, tuple(one.shape), kinds.get(name, "parameter"))
-        for name, one in module.named_parameters()
-        if one.requires_grad
+        TensorInfo(name, tuple(parameter.shape), kinds.get(name, "parameter"))
+        for name, parameter in module.named_parameters()
+        if parameter.requires_grad
     ]
 
 
@@ -42,7 +42,9 @@ def frozen_parameters(values: Mapping[str, Any]) -> int:
 
 
 def _frozen(module: Any) -> int:
-    return sum(one.numel() for one in module.parameters() if not one.requires_grad)
+    return sum(
+        parameter.numel() for parameter in module.parameters() if not parameter.requires_grad
+    )
 
 
 class Workloads:
@@ -57,7 +59,8 @@ class Workloads:
     def __init__(
         self, values: Mapping[str, Any], parameters: float | None, tokens: float | None
     ) -> None:
-        self._parameters, self._batch = parameters, _batch_of(values)
+        self._parameters = parameters
+        self._batch = _batch_of(values)
         self._tokens = tokens or (BATCH_TOKENS if parameters else None)
         self._counted: dict[str, Workload] = {}
 
@@ -77,7 +80,8 @@ class Workloads:
 def _count(values: Mapping[str, Any]) -> Workload:
     from dd_lightning.tasks.models.cost import count_batch  # imports torch
 
-    module, data = _shapes(values), values["task"]["data"]
+    module = _shapes(values)
+    data = values["task"]["data"]
     frozen = _frozen(module)
     trained = sum(tensor.numel() for tensor in module.parameters()) - frozen
     tokens = _batch_of(values) if "sequence_length" in data else None
@@ -112,4 +116,4 @@ def _shapes(values: Mapping[str, Any]) -> Any:
 def _batch_of(values: Mapping[str, Any]) -> float:
     """Return the tokens of one rank's step, as far as the task's settings tell them."""
     factors = (value_at(values, key) for key in BATCH)
-    return math.prod(one for one in factors if isinstance(one, int | float) and one > 0)
+    return math.prod(factor for factor in factors if isinstance(factor, int | float) and factor > 0)

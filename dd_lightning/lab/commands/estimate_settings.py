@@ -55,12 +55,13 @@ def given_keys(overrides: Iterable[str]) -> list[str]:
 def left_out(keys: Iterable[str], settings: Settings, also_used: Iterable[str]) -> list[str]:
     """Return the settings that an estimate does not read, of the command line and of the files."""
     values = settings.values
-    used = (*USED, *also_used, *OF_SIMULATION * (values["mode"] == "simulate"))
+    of_mode = OF_SIMULATION if values["mode"] == "simulate" else ()
+    used = (*USED, *also_used, *of_mode)
     found = [key for key in keys if key not in GROUPS and not is_below(key, used)]
     events = ["network.outages", *(f"simulate.{n}" for n in ("trace", "jitter", "joins", "leaves"))]
-    found += [key for key in events if value_at(values, key)] + ["chaos"] * bool(
-        settings.faults.kinds
-    )
+    found += [key for key in events if value_at(values, key)]
+    if settings.faults.kinds:
+        found.append("chaos")
     own = {name: site.overrides for name, site in sites_of(values).items()}
     data = (f"task.data.{name}" for name in (*DATA_FILES, "validation"))  # any site has some
     of_sites = (
@@ -90,14 +91,20 @@ def check_currency(sites: object, words: Iterable[str]) -> None:
 
 def machines_of(settings: Settings, step_s: float, gpu_memory: float) -> list[Machine]:
     """Return each learner's machine, for a run whose sites name no GPUs."""
-    values, experiment, found = settings.values, settings.experiment, []
+    values = settings.values
+    experiment = settings.experiment
+    found = []
     speeds = (experiment.mode == "simulate" and experiment.simulate.speeds) or (1.0,)
     sites = list(sites_of(values).values())
     for index in range(experiment.learners):
-        own, job, own_s = learner_values(values, str(index)), settings.launcher.learner, None
+        own = learner_values(values, str(index))
+        job = settings.launcher.learner
+        own_s = None
         if sites:
             site = sites[index]
-            own, job, own_s = site.applied_to(values), site.job, site.step_s
+            own = site.applied_to(values)
+            job = site.job
+            own_s = site.step_s
         nodes = nodes_of(job)
         ranks = _booked_gpus(job) or nodes * own["learner"]["devices"]
         is_sharded = ranks > 1 and own["learner"]["name"].startswith("fsdp")
@@ -127,7 +134,9 @@ def candidates_of(
     Args:
         step_s, egress_price: of a site that gives none.
     """
-    sites, found, said = sites_of(settings.values), [], []
+    sites = sites_of(settings.values)
+    found = []
+    said = []
     with all_faults() as noted:
         for name, site in sites.items():
             with noted():
@@ -137,19 +146,22 @@ def candidates_of(
                     region_of(name, site, network)
     places = places_of(sites, network)
     for (name, site), place in zip(sites.items(), places.network.learner_regions, strict=True):
-        own, gpus = site.applied_to(settings.values), site.own_gpus
+        own = site.applied_to(settings.values)
+        gpus = site.own_gpus
         assert gpus is not None
         ranks = _booked_gpus(site.job) or site.nodes * own["learner"]["devices"]
         if ranks < gpus.number and not settings.experiment.is_script:
             said.append(f"{name} trains on {ranks} of its GPUs, because of its learner.devices.")
             gpus = gpus._replace(number=ranks)
-        work, measured_s = workloads.of(own), site.step_s or step_s
+        work = workloads.of(own)
+        measured_s = site.step_s or step_s
         if work.tokens is None:
             raise SettingError(
                 "the task's batch cannot be counted; give --batch-tokens, the tokens or samples "
                 "of one GPU in a step."
             )
-        said += [work.caveat] * bool(work.caveat and not measured_s)
+        if work.caveat and not measured_s:
+            said.append(work.caveat)
         learner = site.learner.get("name", settings.experiment.learner.name)
         candidate = Candidate(
             name=name,
@@ -166,7 +178,8 @@ def candidates_of(
             autocasts=not str(own["trainer"].get("precision")).endswith(WITHOUT_AUTOCAST),
         )
         found.append(candidate)
-    said += places.assumptions * (len(sites) > 1)
+    if len(sites) > 1:
+        said += places.assumptions
     return found, Places(places.network, list(dict.fromkeys(said)))
 
 

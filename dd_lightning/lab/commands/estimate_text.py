@@ -17,7 +17,8 @@ from dd_lightning.protocol.status import SPARSE_FACTOR
 
 def show_plan(plan: Plan, parameters: int, budget: float) -> None:
     """Print the answer first, then each site's part in it."""
-    run, alone = plan.together, plan.alone
+    run = plan.together
+    alone = plan.alone
     task = f"{_count(budget)} tokens with {_count(parameters)} parameters"
     if frozen := plan.sites[0].site.work.frozen_parameters:
         task += f" and {_count(frozen)} frozen ones"
@@ -48,7 +49,8 @@ def show_plan(plan: Plan, parameters: int, budget: float) -> None:
 def _show_caveats(plan: Plan) -> None:
     """Say where the run differs from the benchmark that gives the time to an equal loss."""
     assert plan.together is not None
-    thin, largest = plan.together.thin, largest_of([row.site for row in plan.sites if row.fits])
+    thin = plan.together.thin
+    largest = largest_of([row.site for row in plan.sites if row.fits])
     if plan.has_two_bits:
         print("Those runs had 4 bits, so the longer time assumes no gain over the largest site.")
     elif others := [name for name in thin if name != largest]:
@@ -56,7 +58,10 @@ def _show_caveats(plan: Plan) -> None:
             f"The longer time assumes no gain from {', '.join(others)}, whose work "
             "is merged less often or in fewer bits than in those runs (see --details)."
         )
-    if unmeasured := [*plan.unmeasured, *["a thin link at the largest site"] * (largest in thin)]:
+    unmeasured = list(plan.unmeasured)
+    if largest in thin:
+        unmeasured.append("a thin link at the largest site")
+    if unmeasured:
         print(f"It may take longer: that range was not measured with {' or '.join(unmeasured)}.")
 
 
@@ -64,7 +69,7 @@ def about_batch(plan: Plan) -> str:
     """Name the batch that a plan assumes, which its command does not set."""
     tokens = {row.site.name: f"{row.site.work.tokens:,.0f}" for row in plan.sites if row.fits}
     first, *others = set(tokens.values())
-    each = ", ".join(f"{one} at {name}" for name, one in tokens.items()) if others else first
+    each = ", ".join(f"{count} at {name}" for name, count in tokens.items()) if others else first
     return (
         f"Set the batch to the planned tokens for each GPU and step, accumulation included: {each}."
     )
@@ -86,7 +91,7 @@ def _show_sites(plan: Plan) -> None:
     rows = [("site", "GPUs", "learner", "GPU memory", "step", "tokens", "the run without it")]
     for row in plan.sites:
         site = row.site
-        kept = f" + {site.work.activation_bytes / 1e9:,.0f}" * bool(site.work.activation_bytes)
+        kept = f" + {site.work.activation_bytes / 1e9:,.0f}" if site.work.activation_bytes else ""
         memory = f"{row.gpu_bytes / 1e9:,.0f}{kept} of {site.gpus.memory_gb:g} GB"
         share = f"{rates[site.name] / (sum(rates.values()) or 1):.0%}" if row.fits else "-"
         without = _cost(row.without) if row.without else "-"
@@ -111,7 +116,9 @@ def _show_bill(plan: Plan, run: Outcome) -> None:
     if run.syncer_region != best.syncer_region:
         print(f"The syncer is in {run.syncer_region}. In {best.syncer_region}: {_cost(best)}.")
     elif others:
-        elsewhere = "".join(f" In {one.syncer_region}: {_cost(one)}." for one in others)
+        elsewhere = "".join(
+            f" In {placement.syncer_region}: {_cost(placement)}." for placement in others
+        )
         print(f"The syncer is best in {best.syncer_region}.{elsewhere}")
 
 
@@ -129,8 +136,9 @@ def _about_misfit(row: SitePlan) -> str:
 
 
 def _cost(outcome: Outcome) -> str:
-    bill = f", bill {outcome.bill:,.0f}" * (outcome.bill > 0)
-    rare = f", with merges {outcome.stretch:,.1f} times as rare" * (outcome.stretch > SPARSE_FACTOR)
+    bill = f", bill {outcome.bill:,.0f}" if outcome.bill > 0 else ""
+    is_sparse = outcome.stretch > SPARSE_FACTOR
+    rare = f", with merges {outcome.stretch:,.1f} times as rare" if is_sparse else ""
     return _duration(outcome.days) + bill + rare
 
 
@@ -140,9 +148,9 @@ def _duration(days: float) -> str:
 
 def _count(number: float) -> str:
     """Return a large number such as 1.3B."""
-    for unit, one in (("T", 1e12), ("B", 1e9), ("M", 1e6)):
-        if number >= one:
-            return f"{number / one:.3g}{unit}"
+    for unit, size in (("T", 1e12), ("B", 1e9), ("M", 1e6)):
+        if number >= size:
+            return f"{number / size:.3g}{unit}"
     return f"{number:,.0f}"
 
 
@@ -181,7 +189,7 @@ def show_run(
     )
     host = f"learner: {size(found.learner_memory)} memory of its host"
     cpu = f"; {found.learner_cpu_share:.0%} of a core to encode and decode"
-    print(host + on_gpu * bool(found.device_memory) + cpu)
+    print(host + (on_gpu if found.device_memory else "") + cpu)
     if goodput is not None:
         print(f"goodput under failures: {goodput:.1f}%")
 
@@ -211,7 +219,8 @@ def _show_learners(found: Estimate) -> None:
 def _bits(bits: float, turns: float) -> str:
     """Return "4 bits", or "1 bit, 50%" for a link that takes turns."""
     shown = round(bits) if bits >= 1 else round(bits, 2)
-    return f"{shown} {'bit' if shown == 1 else 'bits'}" + f", {turns:.0%}" * (turns < 1)
+    width = f"{shown} {'bit' if shown == 1 else 'bits'}"
+    return f"{width}, {turns:.0%}" if turns < 1 else width
 
 
 def size(num_bytes: float) -> str:

@@ -41,7 +41,9 @@ def folder_setting(given: str, key: str = "hydra.run.dir") -> str:
 
 def as_settings(words: Sequence[str]) -> list[str]:
     """Replace `--learners`, `--sites`, `--folder` and counts such as 3B in a command line."""
-    found, settings, rest = [], [], iter(words)
+    found = []
+    settings = []
+    rest = iter(words)
     for word in rest:
         key, equals, value = word.partition("=")
         if key not in ("--learners", "--sites", "--folder"):
@@ -58,5 +60,5 @@ def as_settings(words: Sequence[str]) -> list[str]:
         else:  # an experiment's file may make the launch a sweep
             settings += [folder_setting(value), folder_setting(value, "hydra.sweep.dir")]
     # Hydra takes settings only in one stretch, with no flag between them.
-    first = next((at for at, one in enumerate(found) if re.match(r"[^-].*=", one)), 0)
+    first = next((at for at, word in enumerate(found) if re.match(r"[^-].*=", word)), 0)
     return [*found[:first], *settings, *found[first:]]

@@ -34,7 +34,8 @@ AXES = {"steps": None, "time": SECONDS_AXIS, "bytes": BYTES_AXIS}  # each has a 
 PINNED = "projects/pinned-sequences/"
 TIMEOUT_S = 60.0
 CHOICES = "logger.aim.choices"  # Aim has them as the parameter `choices`
-STANDARD_DEVIATION, MEAN = 2, 0  # as Aim's pages number the ways to aggregate
+STANDARD_DEVIATION = 2  # as Aim's pages number the areas around a line
+MEAN = 0  # as they number the ways to aggregate lines
 
 
 @dataclass(frozen=True)
@@ -77,7 +78,8 @@ def shown_of(folder: Path) -> Shown:
     """Return the runs of a sweep's folder, or the run of a run's folder. Raises SettingError."""
     from dd_lightning.lab.report.study import CONFIG, recorded_overrides  # imports pandas
 
-    states, runs = [], []
+    states = []
+    runs = []
     for run in runs_in(folder):
         if (state := run / STATES / "aim.json").is_file():
             states.append(json.loads(state.read_text()))
@@ -88,13 +90,15 @@ def shown_of(folder: Path) -> Shown:
             )
     if not runs:
         raise SettingError(f"no run in {folder} was logged to Aim; launch with 'logger=[csv,aim]'.")
-    grouping, configs = Grouping(runs), [flatten(run.config) for run in runs]
+    grouping = Grouping(runs)
+    configs = [flatten(run.config) for run in runs]
     conditions: list[str] = []
     settings: list[str] = []
     for name in grouping.swept:
         values = [repr(grouping.value(run, name)) for run in runs]
         (conditions if is_condition(name) else settings).extend(_keys_for(name, values, configs))
-    record, sweep = folder / "multirun.yaml", None
+    record = folder / "multirun.yaml"
+    sweep = None
     if record.is_file() and SWEEP in states[-1]:
         began_s = int(record.stat().st_mtime)  # Aim may still have a deleted sweep of this folder
         sweep = f"run.{SWEEP} == {json.dumps(states[-1][SWEEP])} and run.creation_time > {began_s}"
@@ -102,17 +106,22 @@ def shown_of(folder: Path) -> Shown:
         for name in sorted(
             {*swept_names(read_stored(record)["hydra"])} - {*grouping.swept, "seed"}
         ):
-            keys = [one for one in _naming_keys(name) if one in configs[-1]]
+            keys = [key for key in _naming_keys(name) if key in configs[-1]]
             (conditions if is_condition(name) else settings).extend(keys[:1])
             sweep = sweep if keys else None  # later runs would be averaged with unlike ones
     # A slower network changes no step of the baseline. It shows only in the time.
     axis = "time" if any(is_below(name, ["network"]) for name in grouping.swept) else "steps"
     if not settings:  # only conditions were swept, so they are what is compared
         conditions, settings = [], conditions
-    last, named = runs[-1].folder.resolve(), Path(configs[-1].get("logger.aim.repo", "."))
-    places = (last / states[-1].get("repo", ""), named, *(one / named for one in last.parents))
-    repo = next((one.resolve() for one in places if (one / ".aim").is_dir()), named)
-    hashes = [one["key"] for one in states]
+    last = runs[-1].folder.resolve()
+    named = Path(configs[-1].get("logger.aim.repo", "."))
+    places = (
+        last / states[-1].get("repo", ""),
+        named,
+        *(parent / named for parent in last.parents),
+    )
+    repo = next((place.resolve() for place in places if (place / ".aim").is_dir()), named)
+    hashes = [state["key"] for state in states]
     return Shown(str(folder), hashes, str(repo), conditions, settings, sweep, axis)
 
 
@@ -138,9 +147,9 @@ def _keys_for(name: str, values: Sequence[str], configs: Sequence[Mapping[str, A
 
     def count(*more: str, given: Sequence[str] = ("",) * len(values)) -> int:
         rows = zip(given, configs, strict=True)
-        return len({repr([value, *map(one.get, (*keys, *more))]) for value, one in rows})
+        return len({repr([value, *map(flat.get, (*keys, *more))]) for value, flat in rows})
 
-    for key in (*_naming_keys(name), *(key for one in configs for key in one)):
+    for key in (*_naming_keys(name), *(key for config in configs for key in config)):
         if count(key) > count() and count(key, given=values) == len(set(values)):
             keys.append(key)
         if count() == len(set(values)):
@@ -169,7 +178,7 @@ def aim_pages(server: str, shown: Shown | None = None) -> dict[str, str]:
         OSError: Aim does not answer, or refuses.
     """
     contexts = _call(server, "projects/params/?sequence=metric&exclude_params=true")
-    if all(one["name"] in OVERVIEW for one in _call(server, PINNED)["sequences"]):
+    if all(sequence["name"] in OVERVIEW for sequence in _call(server, PINNED)["sequences"]):
         curves = [
             {"name": name, "context": context}
             for name in OVERVIEW
@@ -196,10 +205,10 @@ def aim_pages(server: str, shown: Shown | None = None) -> dict[str, str]:
 def _bookmark(server: str, name: str, state: Mapping[str, Any]) -> str:
     """Store a state of the metrics explorer under a name, and return its URL."""
     app = {"type": "metrics", "state": state}
-    for one in _call(server, "dashboards/"):
-        if one["name"] == name:  # the sweep may have grown
-            _call(server, f"apps/{one['app_id']}/", app, "PUT")
-            return f"{server}/metrics/{one['app_id']}"
+    for dashboard in _call(server, "dashboards/"):
+        if dashboard["name"] == name:  # the sweep may have grown
+            _call(server, f"apps/{dashboard['app_id']}/", app, "PUT")
+            return f"{server}/metrics/{dashboard['app_id']}"
     made = _call(server, "apps/", app)["id"]
     _call(server, "dashboards/", {"name": name, "description": "", "app_id": made})
     return f"{server}/metrics/{made}"
@@ -207,7 +216,8 @@ def _bookmark(server: str, name: str, state: Mapping[str, Any]) -> str:
 
 def _newest(server: str) -> Shown:
     lists = (
-        _call(server, f"experiments/{one['id']}/runs/") for one in _call(server, "experiments/")
+        _call(server, f"experiments/{experiment['id']}/runs/")
+        for experiment in _call(server, "experiments/")
     )
     runs = [run for found in lists for run in found["runs"] if not run["archived"]]
     runs.sort(key=lambda run: run["creation_time"])
@@ -223,8 +233,10 @@ def _of_validation(names: Sequence[str]) -> list[str]:
 
 def _metrics(curves: Sequence[Mapping[str, Any]], shown: Shown) -> list[str]:
     """Return the curves that are drawn against steps, of those that a run has."""
-    names = [one["name"] for one in curves if one["context"] == VALIDATION]
-    logged = sorted({one["name"] for one in curves if TRAIN.items() <= one["context"].items()})
+    names = [curve["name"] for curve in curves if curve["context"] == VALIDATION]
+    logged = sorted(
+        {curve["name"] for curve in curves if TRAIN.items() <= curve["context"].items()}
+    )
     logged[:0] = sorted(
         curve["name"] for curve in curves if curve["context"] == {"subset": "merge"}
     )
@@ -250,9 +262,11 @@ def _explorer(shown: Shown, metrics: Sequence[str]) -> dict[str, Any]:
         }
         for name in metrics
     ]
-    is_sweep, query = len(shown.hashes) > 1, f"run.hash in {json.dumps(list(shown.hashes))}"
+    is_sweep = len(shown.hashes) > 1
+    query = f"run.hash in {json.dumps(list(shown.hashes))}"
     if shown.sweep:
-        is_sweep, query = True, f"{query} or ({shown.sweep})"
+        is_sweep = True
+        query = f"{query} or ({shown.sweep})"
     conditions, settings = (
         [_parameter(key) for key in keys] for keys in (shown.conditions, shown.settings)
     )

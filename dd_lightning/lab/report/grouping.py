@@ -15,7 +15,9 @@ from dd_lightning.lab.report.measures import StudyRun
 from dd_lightning.lab.report.stored_settings import changes_result, flatten, is_below
 from dd_lightning.yaml_files import read_stored
 
-SEED, VERSION, UNSET = "seed", "version", "default"
+SEED = "seed"
+VERSION = "version"
+UNSET = "default"
 DERIVED = ("algorithm", "timeouts")  # where `auto` is stored as the value that it came to
 
 
@@ -47,7 +49,8 @@ class Grouping:
         while found := [name for row in self._divide(self.swept) for name in self._differing(row)]:
             cause = min(found, key=lambda name: (name != VERSION, is_below(name, DERIVED)))
             self.edited.append(cause)
-            self.swept += [cause] * (cause not in self.swept)
+            if cause not in self.swept:
+                self.swept.append(cause)
         self.rows = self._divide(self.swept)
 
     def value(self, run: StudyRun, name: str) -> Any:
@@ -65,7 +68,9 @@ class Grouping:
         """
         found: dict[str, list[str]] = {}
         for cause in (name for name in self.swept if name != CODE):
-            for alike in self._divide(one for one in self.swept if one not in (cause, CODE)):
+            for alike in self._divide(
+                setting for setting in self.swept if setting not in (cause, CODE)
+            ):
                 for name in self._differing(alike, shared_only=True):
                     if not is_below(name, [cause]) and cause not in found.get(name, ()):
                         found.setdefault(name, []).append(cause)
@@ -87,12 +92,18 @@ class Grouping:
         With `shared_only`, a missing setting does not count as a difference.
         """
         stored = [self._stored[id(run)] for run in runs if run.measured is None]
-        names = dict.fromkeys(name for one in stored for name in one)
+        names = dict.fromkeys(name for settings in stored for name in settings)
         return [
             name
             for name in names
             if changes_result(name) and name not in self._seeds
-            if len({repr(one.get(name, UNSET)) for one in stored if name in one or not shared_only})
+            if len(
+                {
+                    repr(settings.get(name, UNSET))
+                    for settings in stored
+                    if name in settings or not shared_only
+                }
+            )
             > 1
         ]
 
@@ -119,7 +130,9 @@ def _choices(run: StudyRun) -> dict[str, str]:
 
 def _following_the_seed(runs: Sequence[StudyRun]) -> set[str]:
     """Return the settings that take their value from `seed`, as `task.data.seed` does."""
-    written, equal, unequal = {SEED}, set[str](), set[str]()
+    written = {SEED}
+    equal = set[str]()
+    unequal = set[str]()
     for run in runs:
         if (file := run.folder / ".hydra" / "config.yaml").is_file():
             unresolved = flatten(read_stored(file))

@@ -27,8 +27,8 @@ FORMULA = re.compile(r"['\s]*[=+@-]")  # a spreadsheet would compute a text that
 def for_spreadsheet(row: Mapping[str, Any]) -> dict[str, Any]:
     """Put an apostrophe before each text that looks like a formula. `read_rows` removes it."""
     return {
-        name: f"'{one}" if isinstance(one, str) and FORMULA.match(one) else one
-        for name, one in row.items()
+        name: f"'{value}" if isinstance(value, str) and FORMULA.match(value) else value
+        for name, value in row.items()
     }
 
 
@@ -51,7 +51,7 @@ def stored_beside(own: Sequence[StudyRun], plan: StudyPlan) -> tuple[list[StudyR
     if plan.stored is None:
         return [], []
     stored = read_rows(benchmark_file() if plan.stored == BENCHMARK else Path(plan.stored), plan)
-    tasks = [fixed_settings(one, plan) for one in stored]
+    tasks = [fixed_settings(row, plan) for row in stored]
     added = dict.fromkeys(name for name in ADDED_LATER if is_below(name, plan.fixed))
     tasks = [added | task if task else task for task in tasks]
     for run in own:
@@ -86,7 +86,8 @@ def read_rows(file: Path, plan: StudyPlan) -> list[StudyRun]:
         row |= {name: row[name].removeprefix("'") for name in columns if FORMULA.match(row[name])}
         try:
             measured = {name: float(row[name]) for name in measures if row[name]}
-            seed, fixed = int(row[SEED]), dict(json.loads(row.get(FIXED) or "{}"))
+            seed = int(row[SEED])
+            fixed = dict(json.loads(row.get(FIXED) or "{}"))
         except (ValueError, TypeError) as error:
             raise SettingError(f"{wrong}. Line {reader.line_num}: {error}.") from error
         versions = {"dd-lightning": row.get(VERSION) or "unknown"}

@@ -44,9 +44,9 @@ def swept_names(hydra: Mapping[str, Any]) -> list[str]:
     from hydra.core.override_parser.overrides_parser import OverridesParser
 
     planned = hydra["sweeper"].get("params") or {}
-    words = [*(f"{name}={one}" for name, one in planned.items()), *hydra["overrides"]["task"]]
+    words = [*(f"{name}={value}" for name, value in planned.items()), *hydra["overrides"]["task"]]
     parsed = OverridesParser.create().parse_overrides(words)
-    return [one.key_or_group for one in parsed if one.is_sweep_override()]
+    return [override.key_or_group for override in parsed if override.is_sweep_override()]
 
 
 def is_below(name: str, parents: Iterable[str]) -> bool:
@@ -96,7 +96,7 @@ def titles(settings: Iterable[str]) -> list[str]:
     """Return the short names of settings, or the whole name where two would have the same."""
     whole = list(settings)
     names = [short(setting) for setting in whole]
-    return [one if names.count(name) > 1 else name for one, name in zip(whole, names, strict=True)]
+    return [key if names.count(name) > 1 else name for key, name in zip(whole, names, strict=True)]
 
 
 def class_name(value: Any) -> Any:

@@ -38,13 +38,13 @@ class Contest:
     best: Sequence[Group]
 
 
-def ties(one: Group, other: Group, measure: str) -> bool:
+def ties(first: Group, other: Group, measure: str) -> bool:
     """Return whether chance may explain the gap between two groups.
 
     Runs of one seed share their first weights and their data, so the gap is taken seed by seed.
     With fewer than two common seeds, only equal values are a tie.
     """
-    gaps = Spread.of(one.values[measure] - other.values[measure])
+    gaps = Spread.of(first.values[measure] - other.values[measure])
     return gaps is not None and abs(gaps.mean) <= CLEAR_GAP * (gaps.std or 0.0)
 
 
@@ -63,15 +63,18 @@ def contests(study: Study, measure: str | None = None) -> list[Contest]:
     has swept nothing else, they are compared with each other. There are no contests for a measure
     whose direction is unknown. The default measure is the first drawn one.
     """
-    name, swept = measure or study.plan.drawn[0], [one for one in study.swept if one != SEED]
+    name = measure or study.plan.drawn[0]
+    swept = [setting for setting in study.swept if setting != SEED]
     if (is_maximized := ranks_highest_first(study, name)) is None:
         return []
-    settings = [*filter(is_condition, swept)] or [one for one in swept if one == study.plan.lines]
+    settings = [*filter(is_condition, swept)] or [
+        setting for setting in swept if setting == study.plan.lines
+    ]
     settings = settings if len(settings) < len(swept) else []
     found: dict[str, dict[Group, float]] = {}
     for group in study.groups:
         if spread := group.measures[name]:
-            others = [one for one in group.settings if one not in settings]
+            others = [setting for setting in group.settings if setting not in settings]
             condition = study.name_of(group, others) if settings else ""
             found.setdefault(condition, {})[group] = spread.mean
     results = []
@@ -101,8 +104,10 @@ def best_cells(study: Study) -> set[tuple[int, str]]:
 
 def verdict(study: Study, contest: Contest) -> str:
     """Return a sentence that names the best setting, or those that tie."""
-    name, first = study.plan.drawn[0], contest.ranked[0]
-    value, label = cell(name, first.measures[name], len(first.runs)), study.title_of(name)
+    name = study.plan.drawn[0]
+    first = contest.ranked[0]
+    value = cell(name, first.measures[name], len(first.runs))
+    label = study.title_of(name)
     names = listed([study.name_of(group, contest.settings) for group in contest.best])
     extreme = f"{'highest' if ranks_highest_first(study, name) else 'lowest'} {label}"
     if len(contest.ranked) == 1:
@@ -125,12 +130,15 @@ def reasons(study: Study, contest: Contest) -> Iterator[str]:
             f"{begin} merges came less often than asked with {names}: every "
             f"{_range(late, 'effective_h')} steps, at {_range(late, 'bits')} bits a weight."
         )
-    first, last = contest.ranked[0], contest.ranked[-1]
+    first = contest.ranked[0]
+    last = contest.ranked[-1]
     pairs = {name: (first.measures[name], last.measures[name]) for name in HAPPENED}
     differences = [
         SAID[name].format(_range([first], name), _range([last], name))
-        for name, (one, other) in pairs.items()
-        if one and other and abs(one.mean - other.mean) > NOTABLE * max(one.mean, other.mean)
+        for name, (first_spread, other) in pairs.items()
+        if first_spread
+        and other
+        and abs(first_spread.mean - other.mean) > NOTABLE * max(first_spread.mean, other.mean)
     ]
     if differences and last not in contest.best:
         best, worst = (study.name_of(group, contest.settings) for group in (first, last))
@@ -145,7 +153,9 @@ def _is_stretched(group: Group) -> bool:
 
 def _range(groups: Sequence[Group], name: str) -> str:
     measure = measure_of(name)
-    means = sorted(one.mean * measure.scale for group in groups if (one := group.measures[name]))
+    means = sorted(
+        spread.mean * measure.scale for group in groups if (spread := group.measures[name])
+    )
     ends = dict.fromkeys(format(mean, measure.form) for mean in (*means[:1], *means[-1:]))
     return " to ".join(ends) or "unknown"
 

@@ -56,22 +56,22 @@ def curve_of(group: Group, axis: str, validation_set: str | None = None) -> Curv
 def _points(run: StudyRun, axis: str, validation_set: str | None = None) -> np.ndarray:
     """Return rows of x and loss. The untrained model is left out: it would flatten the rest."""
     series = run.series
-    trained = [one for one in series.evaluated if one.tokens]
+    trained = [evaluation for evaluation in series.evaluated if evaluation.tokens]
     if validation_set is not None:
         losses = series.set_losses.get(validation_set, {})
         trained = [row._replace(loss=losses[row.at_s]) for row in trained if row.at_s in losses]
-    xs = np.array([one.at_s for one in trained])
+    xs = np.array([evaluation.at_s for evaluation in trained])
     if axis == "steps":
-        xs = np.array([series.evaluated_steps[one.at_s] for one in trained])
+        xs = np.array([series.evaluated_steps[evaluation.at_s] for evaluation in trained])
     elif axis == "tokens":
-        xs = np.array([one.tokens for one in trained])
+        xs = np.array([evaluation.tokens for evaluation in trained])
     elif axis == "bytes":
         xs = np.add(*series.sent(xs))
     kept: list[tuple[float, float]] = []
-    for x, one in zip(xs, trained, strict=True):
+    for x, evaluation in zip(xs, trained, strict=True):
         while kept and kept[-1][0] >= x:  # a rollback has undone these
             kept.pop()
-        kept += [(x, one.loss)] if x > 0 else []
+        kept += [(x, evaluation.loss)] if x > 0 else []
     return np.array(kept)
 
 

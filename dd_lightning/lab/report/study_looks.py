@@ -53,7 +53,8 @@ class Looks:
         """Return the group's values of these settings, as `DDP, 200 ms`."""
         words = []
         for name in settings:
-            value, unit = group.settings[name], UNITS.get(short(name))
+            value = group.settings[name]
+            unit = UNITS.get(short(name))
             if unit and isinstance(value, int | float):
                 words.append(f"{value:g} {unit}")
             elif value != UNSET or not group.is_stored:

@@ -80,7 +80,8 @@ def _best_of_each_length(alone: Sequence[Row], run: StudyRun) -> list[tuple[floa
     Args:
         alone: by rising mean loss, so that the best settings count and not the luckiest run.
     """
-    seed, found = run.summary["seed"], dict[str, tuple[float, float]]()
+    seed = run.summary["seed"]
+    found = dict[str, tuple[float, float]]()
     task = {
         name: value
         for name, value in flatten(run.config).items()
@@ -89,7 +90,7 @@ def _best_of_each_length(alone: Sequence[Row], run: StudyRun) -> list[tuple[floa
     for row in alone:
         if not have_same_code(row.runs[0].folder, run.folder):
             continue
-        for settings in (flatten(one.config) for one in row.runs if one.summary["seed"] == seed):
+        for settings in (flatten(run.config) for run in row.runs if run.summary["seed"] == seed):
             # a stored run knows only some of its settings
             if all(settings.get(name, value) == value for name, value in task.items()):
                 length = repr([settings.get(name) for name in LENGTH])

@@ -57,32 +57,39 @@ def study_question(study: Study) -> str:
 def study_answer(study: Study) -> str:
     """Say which setting is best under each condition, and whether seeds explain the gaps."""
     is_unfair = any(_absent_learners(study))
-    return "Some runs lacked a learner: read the notes first. " * is_unfair + _answer(study)
+    caution = "Some runs lacked a learner: read the notes first. " if is_unfair else ""
+    return caution + _answer(study)
 
 
 def study_reasons(study: Study) -> list[str]:
     """Return the verdicts for which the answer has no room, and what may explain each."""
     return [
         sentence
-        for number, one in enumerate(contests(study))
-        for sentence in (*[verdict(study, one)] * (number >= MOST_ANSWERS), *reasons(study, one))
+        for number, contest in enumerate(contests(study))
+        for sentence in (
+            *([verdict(study, contest)] if number >= MOST_ANSWERS else []),
+            *reasons(study, contest),
+        )
     ]
 
 
 def _answer(study: Study) -> str:
-    name, found = study.plan.drawn[0], contests(study)
+    name = study.plan.drawn[0]
+    found = contests(study)
     ranked = _ranked(study.groups, name)
     if not ranked:
         return f"No finished run has measured the {_subject(study)}."
     if len(ranked) == 1:
         return f"The {_subject(study)} was {cell(name, ranked[0][1], len(ranked[0][0].runs))}."
     if not found:
-        least, most = (cell(name, one, len(group.runs)) for group, one in (ranked[0], ranked[-1]))
+        least, most = (
+            cell(name, spread, len(group.runs)) for group, spread in (ranked[0], ranked[-1])
+        )
         return (
             f"The {_subject(study)} ranged from {least} to {most}. To have the best setting named, "
             f"add 'study.maximize=[{name}]' or 'study.minimize=[{name}]'."
         )
-    sentences = [verdict(study, one) for one in found[:MOST_ANSWERS]]
+    sentences = [verdict(study, contest) for contest in found[:MOST_ANSWERS]]
     if len(found) > MOST_ANSWERS:
         sentences.append("The other conditions follow below.")
     sentences.extend(_assumed_direction(study))
@@ -135,14 +142,14 @@ def _subject(study: Study) -> str:
 
 def _ranked(groups: Sequence[Group], measure: str) -> list[tuple[Group, Spread]]:
     known = [(group, spread) for group in groups if (spread := group.measures[measure])]
-    return sorted(known, key=lambda one: one[1].mean)
+    return sorted(known, key=lambda pair: pair[1].mean)
 
 
-def is_tie(one: Spread, other: Spread) -> bool:
+def is_tie(first: Spread, other: Spread) -> bool:
     """Return whether the seeds' spread may explain the gap between two unrelated means."""
-    if one.std is None or other.std is None:
+    if first.std is None or other.std is None:
         return True
-    return abs(one.mean - other.mean) <= CLEAR_GAP * max(one.std, other.std)
+    return abs(first.mean - other.mean) <= CLEAR_GAP * max(first.std, other.std)
 
 
 def _costs(study: Study) -> Iterator[str]:
@@ -194,7 +201,7 @@ def _absent_learners(study: Study) -> Iterator[str]:
 
 def _lacks_learner(run: StudyRun) -> bool:
     learners = run.summary.get("per_learner") or {}  # a stored row has none
-    trained = sum(one.get("steps") != 0 for one in learners.values())
+    trained = sum(learner.get("steps") != 0 for learner in learners.values())
     return 0 < trained < (run.config.get("learners") or 0)
 
 

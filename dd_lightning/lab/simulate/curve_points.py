@@ -24,7 +24,8 @@ class CurvePoints:
     ) -> None:
         self._points: int | None = values["evaluate"].get("points")
         self._count_weights = count_weights
-        self._max_steps, self._budget = values["trainer"]["max_steps"], values["budget"]["tokens"]
+        self._max_steps = values["trainer"]["max_steps"]
+        self._budget = values["budget"]["tokens"]
         self._made = 0
         self._tokens = 0.0
 
@@ -37,7 +38,8 @@ class CurvePoints:
         if self._points is None:
             is_small = self._count_weights is not None and self._count_weights() <= SMALL_MODEL
             self._points = DEFAULT_POINTS if is_small else 0
-        has_merged, self._tokens = tokens > self._tokens, tokens
+        has_merged = tokens > self._tokens
+        self._tokens = tokens
         done, whole = (tokens, self._budget) if self._budget else (step, self._max_steps)
         number = int(self._points * done // whole)
         if not has_merged or not self._made < number < self._points:

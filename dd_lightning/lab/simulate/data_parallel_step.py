@@ -32,7 +32,9 @@ class Member:
     """
 
     def __init__(self, index: int, data: pl.LightningDataModule, random: RandomState) -> None:
-        self.index, self.data, self.random = index, data, random
+        self.index = index
+        self.data = data
+        self.random = random
         self.tokens = 0  # of the step under way, as the two below
         self.loss = 0.0  # the sum over its micro-batches
         self.batches = 0
@@ -181,7 +183,8 @@ class DataParallelStep(SingleDeviceStrategy):
         """
         self._begin(int(ticket))
         self.members[0].random = RandomState.current()  # its own is what is drawn outside too
-        module, (first, *others) = self.lightning_module, self._present
+        module = self.lightning_module
+        (first, *others) = self._present
         if self._micro == 0:
             trainer = module.trainer
             place = trainer.current_epoch, trainer.fit_loop.batch_idx
@@ -212,7 +215,9 @@ class DataParallelStep(SingleDeviceStrategy):
         if self._micro == 0:
             self._present = [self.members[index] for index in self._next_step()]
             for member in self._present:
-                member.tokens, member.loss, member.batches = 0, 0.0, 0
+                member.tokens = 0
+                member.loss = 0.0
+                member.batches = 0
         self._batches.clear()
 
     def _forward(self, member: Member, arguments: Any, keywords: Any) -> Any:

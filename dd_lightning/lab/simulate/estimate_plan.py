@@ -140,7 +140,9 @@ class Plan:
 def loss_efficiency(learners: float) -> tuple[float, float]:
     """Return the range of the speed-up for each learner, between the measured numbers of them."""
     ends = zip((1.0, 1.0), *SPEED_UPS.values(), strict=True)
-    least, most = (float(np.interp(learners, [1, *SPEED_UPS], one)) / learners for one in ends)
+    least, most = (
+        float(np.interp(learners, [1, *SPEED_UPS], speed_ups)) / learners for speed_ups in ends
+    )
     larger_model = float(np.interp(learners, [1, 4], [1, NANOGPT_SPEED_UP])) / learners
     return least, max(most, larger_model)
 
@@ -156,7 +158,7 @@ def worth_of(tokens: Collection[float]) -> tuple[float, float]:
 
 def largest_of(sites: Sequence[Candidate]) -> str | None:
     """Return the name of the site that trains more tokens a second than any other, if one does."""
-    rates = {one.name: one.step_tokens / one.step_s for one in sites}
+    rates = {site.name: site.step_tokens / site.step_s for site in sites}
     first, *equals = (name for name in rates if rates[name] == max(rates.values()))
     return None if equals else first
 
@@ -174,7 +176,8 @@ def training_bytes(
 
 
 def _unmeasured(config: SyncerConfig) -> tuple[str, ...]:
-    preset, every = config.algorithm.preset, config.algorithm.sync_every
+    preset = config.algorithm.preset
+    every = config.algorithm.sync_every
     differs = {f"algorithm={preset}": preset != "auto", f"an H of {every}": every > MOST_H}
     return tuple(setting for setting in differs if differs[setting])
 
@@ -206,15 +209,17 @@ class Planner:
 
     def plan(self, candidates: Sequence[Candidate]) -> tuple[Plan, Run | None]:
         """Return the plan, and the run at the sites that the model fits, if they are several."""
-        rows = [self._fit(one) for one in candidates]
+        rows = [self._fit(candidate) for candidate in candidates]
         if not (sites := [row.site for row in rows if row.fits]):
             return Plan(tuple(rows)), None
-        alone = min((self._alone(one) for one in sites), key=lambda one: (one.days, one.bill))
+        alone = min(
+            (self._alone(site) for site in sites), key=lambda outcome: (outcome.days, outcome.bill)
+        )
         if len(sites) == 1:
             return Plan(tuple(rows), alone, alone), None
         for index, row in enumerate(rows):
             if row.fits:
-                others = [one for one in sites if one is not row.site]
+                others = [site for site in sites if site is not row.site]
                 rows[index] = replace(row, without=self._best(others))
         places = self._places(sites)
         together, run = self._together(sites, self.syncer_region or str(places[0].syncer_region))
@@ -228,7 +233,8 @@ class Planner:
         has_two_bits = codec in (TWO_BITS, "int2")
         if has_two_bits:  # then every site sends as few bits as a thin one
             sure = every[:1]
-        least, most = worth_of(sure)[0], worth_of(every)[1]
+        least = worth_of(sure)[0]
+        most = worth_of(every)[1]
         days = (self.budget / max(most, 1.0), self.budget / max(least, 1.0))
         plan = Plan(tuple(rows), together, alone, places, days, unmeasured=_unmeasured(run.config))
         cheaper = self._in_two_bits(sites, together) if codec == AUTO else None
@@ -254,8 +260,8 @@ class Planner:
 
     def _steps(self, sites: Sequence[Candidate]) -> int:
         """Return how many steps the fastest site makes until the budget is trained."""
-        seconds = self.budget / sum(one.step_tokens / one.step_s for one in sites)
-        return math.ceil(seconds / min(one.step_s for one in sites))
+        seconds = self.budget / sum(site.step_tokens / site.step_s for site in sites)
+        return math.ceil(seconds / min(site.step_s for site in sites))
 
     def _best(self, sites: Sequence[Candidate]) -> Outcome:
         if len(sites) == 1:
@@ -266,20 +272,20 @@ class Planner:
 
     def _places(self, sites: Sequence[Candidate]) -> tuple[Outcome, ...]:
         """Try the syncer in each site's region that has a link to all the others."""
-        by_size = sorted(sites, key=lambda one: one.step_s / one.step_tokens)
-        regions = dict.fromkeys(one.region for one in by_size)
+        by_size = sorted(sites, key=lambda site: site.step_s / site.step_tokens)
+        regions = dict.fromkeys(site.region for site in by_size)
         pairs = {frozenset(pair) for pair in self.network.links}
         linked = [a for a in regions if all(a == b or {a, b} in pairs for b in regions)]
         tried = linked[:MOST_PLACES] or [self.network.syncer_region]
-        found = [self._together(sites, one)[0] for one in tried]
+        found = [self._together(sites, region)[0] for region in tried]
         # Rare merges save time and traffic, but the model learns less, so they never win a place.
         # The same holds for fewer bits at the largest site.
-        usual = SPARSE_FACTOR * min(one.stretch for one in found)
-        enough = SAME_TIME * min(one.days for one in found if one.stretch <= usual)
+        usual = SPARSE_FACTOR * min(outcome.stretch for outcome in found)
+        enough = SAME_TIME * min(outcome.days for outcome in found if outcome.stretch <= usual)
 
-        def rank(one: Outcome) -> tuple[float, ...]:
-            cost = max(one.days, enough), one.traffic, one.traffic_bytes
-            return max(one.stretch, usual), largest_of(sites) in one.thin, *cost
+        def rank(outcome: Outcome) -> tuple[float, ...]:
+            cost = max(outcome.days, enough), outcome.traffic, outcome.traffic_bytes
+            return max(outcome.stretch, usual), largest_of(sites) in outcome.thin, *cost
 
         return tuple(sorted(found, key=rank))
 
@@ -292,19 +298,20 @@ class Planner:
     def _together(
         self, sites: Sequence[Candidate], region: str, codec: str | None = None
     ) -> tuple[Outcome, Run]:
-        regions, steps = tuple(one.region for one in sites), self._steps(sites)
+        regions = tuple(site.region for site in sites)
+        steps = self._steps(sites)
         network = structs.replace(self.network, syncer_region=region, learner_regions=regions)
-        if line := next((one.mbit_s for one in sites if one.region == region), None):
+        if line := next((site.mbit_s for site in sites if site.region == region), None):
             line *= len(sites) / (len(sites) - 1)  # the site's own learner does not use its line
             network = structs.replace(
                 network, syncer_mbit_s=min(line, network.syncer_mbit_s or line)
             )
-        smallest_gb = min(one.gpus.memory_gb for one in sites)
+        smallest_gb = min(site.gpus.memory_gb for site in sites)
         config = self.config_for(len(sites), self.steps or steps, smallest_gb)
         if codec is not None:
             algorithm = structs.replace(config.algorithm, codec=codec)
             config = structs.replace(config, algorithm=algorithm)
-        run = self.estimate(config, network, [one.machine for one in sites], steps)
+        run = self.estimate(config, network, [site.machine for site in sites], steps)
         found = run.found
         pairs = list(zip(sites, found.learners, strict=True))
         per_day = {
@@ -313,12 +320,12 @@ class Planner:
         }
         days = self.budget / max(sum(per_day.values()), 1.0)
         rounds = days * DAY_S / found.step_s  # the run's steps, by which bytes are counted
-        home = next((one.egress_price for one in sites if one.region == region), None)
+        home = next((site.egress_price for site in sites if site.region == region), None)
         far = [(site, row) for site, row in pairs if site.region != region]
         up = [(rounds * row.bytes_up_per_step, site.egress_price or 0.0) for site, row in far]
         down = rounds * sum(row.bytes_down_per_step for _, row in far)
         sent = [*up, (down, self.egress_price if home is None else home)]
-        hour = self.syncer_price + sum(one.price or 0.0 for one in sites)
+        hour = self.syncer_price + sum(site.price or 0.0 for site in sites)
         traffic = sum(num_bytes * price for num_bytes, price in sent) / 1e9
         total = sum(num_bytes for num_bytes, _ in sent)
         until_merged = math.ceil(days * DAY_S / min(row.step_s for row in found.learners))

@@ -35,7 +35,8 @@ class StandIn:
     """
 
     def __init__(self, parameters: int, step_s: float, say: Callable[[str], None]) -> None:
-        self._parameters, self._say = parameters, say
+        self._parameters = parameters
+        self._say = say
         self._turn_s = min(step_s / TURNS_PER_STEP, LONGEST_TURN_S)
         self._codecs: dict[str, Codec] = {name: resolve("codec", name, CODECS) for name in CODECS}
         self._codecs["keyframe"] = self._codecs["int4"]  # they have the same size
@@ -90,7 +91,7 @@ class StandIn:
     def _read_layout(self, welcome: Welcome) -> None:
         algorithm = welcome.config["algorithm"]
         tensors = as_cut(self._joined, itertools.chain(*welcome.fragments))
-        self._trained = {one.name: one.shape for one in tensors if one.is_trained}
+        self._trained = {tensor.name: tensor.shape for tensor in tensors if tensor.is_trained}
         self._fragments = len(welcome.fragments)
         self._scale = self._parameters / sum(map(math.prod, self._trained.values()))
         codec = resolve("algorithm.codec", algorithm["codec"], CODECS)

@@ -24,7 +24,8 @@ from dd_lightning.lab.sites.site_file import FOLDER, SiteFile, settings_of_site,
 from dd_lightning.records.site_reports import CHANGES
 from dd_lightning.transport.keys import make_private_folder
 
-ARGUMENTS, SHARE = "task.arguments", "learner.share"
+ARGUMENTS = "task.arguments"
+SHARE = "learner.share"
 IN_A_FILE = {"setup": "launcher.setup", "slurm": "launcher.learner", "ray": "launcher.learner"}
 NUMBER = re.compile(r"(^|=)[-+]?\.?\d[\d_]*\.?\d*(e[-+]?\d+)?\Z", re.IGNORECASE)
 # a class, an interpolation, a command as a source of data, or a brace list that could spell one
@@ -45,7 +46,7 @@ def write_changes(run: Path, values: Mapping[str, Any]) -> None:
         for site, key in changed:
             group = key.partition(".")[0]
             if site and key in (*FILES, "dataset"):  # the others divide the data anew
-                keys += [SHARE, *["task.data.validation"] * (site == name)]
+                keys += [SHARE, "task.data.validation"] if site == name else [SHARE]
             if site == name and group in IN_A_FILE:
                 keys.append(IN_A_FILE[group])
             elif site in ("", name) and (group in OVERRIDABLE or _is_of_run(key)):
@@ -84,7 +85,7 @@ def _is_harmless(key: str, old: Any, new: Any) -> bool:
     if old == new:
         return True
     if key == ARGUMENTS:  # only numbers, such as a length or a rate
-        words = [[NUMBER.sub(r"\g<1>0", str(word)) for word in one or ()] for one in (old, new)]
+        words = [[NUMBER.sub(r"\g<1>0", str(word)) for word in words or ()] for words in (old, new)]
         return words[0] == words[1]
     return May.SEND in permissions_of(key) and not _names_code({key: new})
 
@@ -97,6 +98,6 @@ def _names_code(value: Any) -> bool:
     return CODE.search(str(value)) is not None
 
 
-def trains_alike(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+def trains_alike(first: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
     """Return whether a learner with the one configuration needs no restart for the other."""
-    return all(one[group] == other[group] for group in OVERRIDABLE)
+    return all(first[group] == other[group] for group in OVERRIDABLE)

@@ -24,7 +24,8 @@ def check(config: Path) -> str:
     values = read_yaml(config)
     mask_output(values)
     experiment = read_struct(Experiment, values)
-    device, share = f"what {experiment.launcher.name} gives it", experiment.learner.share
+    device = f"what {experiment.launcher.name} gives it"
+    share = experiment.learner.share
     if experiment.launcher.is_local:
         accelerator = accelerator_here(experiment.trainer.get("accelerator", "auto"))
         check_gpus(accelerator, experiment.learner.devices)

@@ -97,7 +97,8 @@ class Transcript:
 
     def _take_mark(self, code: str | None, setup_line: str | None) -> None:
         if code is None:
-            self.has_begun, self.last_line = True, ""
+            self.has_begun = True
+            self.last_line = ""
         elif setup_line is None:
             self.exit_code = int(code)
             self.last_line = self.last_line or f"`dd-lightning join` has ended with code {code}"

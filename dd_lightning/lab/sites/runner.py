@@ -42,7 +42,8 @@ HAND_IN = (sys.executable, "-m", "dd_lightning.learner.exchange.unsent")
 STOP = "stop"  # a file in the site's folder: whoever runs the site there is to leave
 WARNING = re.compile(r"^[\d :,-]+ WARNING (.*)", re.MULTILINE)
 POLL_S = 0.1
-REPORT_EVERY_S, OTHER_RANKS_EVERY_S = 15.0, 300.0
+REPORT_EVERY_S = 15.0
+OTHER_RANKS_EVERY_S = 300.0
 LAST_REPORT_S = 20.0
 LEAVE_S = 600.0  # that a learner's last checkpoint may go without progress
 
@@ -225,7 +226,8 @@ class SiteRunner:
             self.site.say("hands in its saved work")
             code, reason = self._watch(HAND_IN, {})
         else:
-            code, reason = self._await_hand_in(), ""
+            code = self._await_hand_in()
+            reason = ""
         if code != ExitCode.FINISHED:
             return code, reason
         if self.site.rank == 0 and self.site.unsent.exists():
@@ -259,7 +261,9 @@ class SiteRunner:
         log = self.site.learner_folder / (
             f"learner-{self.site.rank}.log" if self.site.rank else "learner.log"
         )
-        lines, self._is_run_stopped, self._lost_work = NewLines(log), False, ""
+        lines = NewLines(log)
+        self._is_run_stopped = False
+        self._lost_work = ""
         environment = self.site.environment(self._updates.experiment) | environment
         child = Child("its learner", command, log, environment)
         try:
@@ -298,7 +302,8 @@ class SiteRunner:
     @contextlib.contextmanager
     def _reporting(self) -> Iterator[None]:
         """Report to the syncer from a thread, so that an outage cannot delay signal handling."""
-        done, time_left = threading.Event(), TimeLeft()
+        done = threading.Event()
+        time_left = TimeLeft()
 
         def report() -> None:
             while not done.wait(OTHER_RANKS_EVERY_S if self.site.rank else REPORT_EVERY_S):

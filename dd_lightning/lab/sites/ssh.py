@@ -25,10 +25,13 @@ from dd_lightning.lab.sites.site_file import SiteFile, site_path
 from dd_lightning.lab.sites.ssh_client import REFUSAL, SSH_FAILED, SshClient
 from dd_lightning.transport import each_syncer, locate
 
-CHECK, ATTACH, STOP = "--check", "--background", "--stop"  # flags of `join`
+CHECK = "--check"  # This and the next two are flags of `join`.
+ATTACH = "--background"
+STOP = "--stop"
 # Each connection takes another one: sshd holds that of a dropped connection until it notices.
 TUNNEL_PORTS = range(20_000, 29_000)
-TUNNEL_REFUSED, TUNNEL_TRIES = "remote port forwarding failed for listen port", 3
+TUNNEL_REFUSED = "remote port forwarding failed for listen port"
+TUNNEL_TRIES = 3
 SILENCE_S = 6.0 * HEARTBEAT_S  # after so long without a sign of life, the link counts as dead
 
 
@@ -43,12 +46,18 @@ class SshSite:
     def __init__(
         self, name: str, site: Site, launcher: Launcher, run: Path, say: Callable[[str], None]
     ) -> None:
-        self.name, self.action, self.last_line = name, "", ""
+        self.name = name
+        self.action = ""
+        self.last_line = ""
         self.exit_code: int | None = None
-        self._site, self._launcher, self._run, self._say = site, launcher, run, say
+        self._site = site
+        self._launcher = launcher
+        self._run = run
+        self._say = say
         self._log = site_path(run, name).with_suffix(".log")
         self._output = self._log.with_suffix(".out")  # of the present connection, not yet masked
-        self._lines, self._transcript = NewLines(self._output), Transcript("")
+        self._lines = NewLines(self._output)
+        self._transcript = Transcript("")
         self._client = SshClient(launcher.ssh_command, str(site.ssh))
         self._refusal = ""  # ssh's words, once it has been refused
         self._last_failure = ""  # unlike `last_line`, it stays during the next attempt
@@ -74,7 +83,9 @@ class SshSite:
     def begin(self, action: str) -> None:
         """Run `join` at the site with `CHECK`, `ATTACH` or `STOP`."""
         self.close()
-        self.action, self.exit_code, self._failures = action, None, 0
+        self.action = action
+        self.exit_code = None
+        self._failures = 0
         self._connect()
 
     def poll(self, connects: bool = True) -> None:
@@ -87,7 +98,8 @@ class SshSite:
             if connects and self.exit_code is None and time.monotonic() >= self._due_s:
                 self._connect()
             return
-        code, output = self._child.exit_code(), self._lines.read()
+        code = self._child.exit_code()
+        output = self._lines.read()
         self._read(output)
         if any(f"{TUNNEL_REFUSED} {port}" in output for port in self._tunnels):
             self.last_line = "its sshd refuses the tunnel; see AllowTcpForwarding there."
@@ -124,7 +136,8 @@ class SshSite:
     def _read(self, output: str) -> None:
         if not output:
             return
-        self._heard_s, prefix = time.monotonic(), f"site {self.name}: "
+        self._heard_s = time.monotonic()
+        prefix = f"site {self.name}: "
         lines = self._transcript.read(output)
         self.last_line = self._transcript.last_line.removeprefix(prefix) or self.last_line
         with contextlib.suppress(OSError), self._log.open("a") as log:  # a full disk ends no run
@@ -168,26 +181,33 @@ class SshSite:
         self._failures += 1
 
     def _syncers(self) -> list[str]:
-        return [str(locate(one)).removeprefix("tcp://") for one in each_syncer(str(self._run))]
+        return [
+            str(locate(folder)).removeprefix("tcp://") for folder in each_syncer(str(self._run))
+        ]
 
     def _connect(self) -> None:
         if self._refusal and not self._client.has_master():
             self.last_line = self._refusal
             self._ended(ExitCode.FAILED, self.action == ATTACH)
             return
-        site, path = self._site, site_path(self._run, self.name)
-        flags, self._forward = [self.action], []
+        site = self._site
+        path = site_path(self._run, self.name)
+        flags = [self.action]
+        self._forward = []
         if site.tunnel and self.action != STOP:
-            self._port, self._forward = secrets.choice(TUNNEL_PORTS), self._syncers()
+            self._port = secrets.choice(TUNNEL_PORTS)
+            self._forward = self._syncers()
             flags += [f"--tunnel={self._port}"]
         setup = SiteFile.read(path).settings["launcher"]["setup"]
         self._output.unlink(missing_ok=True)  # a launcher that was killed may have left one
         for file in (self._log, self._output):
             file.touch(0o600)
-        self._lines, self._transcript = NewLines(self._output), Transcript(setup)
+        self._lines = NewLines(self._output)
+        self._transcript = Transcript(setup)
         self._due_s = self._heard_s = time.monotonic()
         self.last_line = f"ssh {site.ssh} has said nothing"
         script = remote_script(site.workdir, setup, path.read_text(), flags)
-        uses_master, self._uses_master = self._uses_master or bool(self._refusal), True
+        uses_master = self._uses_master or bool(self._refusal)
+        self._uses_master = True
         tunnels = " ".join(self._tunnels.values())
         self._child = self._client.start(script, self._output, tunnels, uses_master)

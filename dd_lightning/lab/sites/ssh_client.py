@@ -39,7 +39,8 @@ class SshClient:
     """Runs `launcher.ssh_command` for one destination."""
 
     def __init__(self, command: str, destination: str) -> None:
-        self._command, self._destination = shlex.split(command), destination
+        self._command = shlex.split(command)
+        self._destination = destination
 
     def start(self, script: str, output: Path, tunnel: str, uses_master: bool) -> Child:
         """Run a script at the destination.
@@ -58,7 +59,7 @@ class SshClient:
         environment["DISPLAY"] = environment.get("DISPLAY") or "none"
         environment.pop("SSH_ASKPASS_REQUIRE", None)
         command = [*self._command, "-T", *(f"-o{option}" for option in OPTIONS)]
-        command += [word for one in tunnel.split() for word in ("-R", one)]
+        command += [word for forwarding in tunnel.split() for word in ("-R", forwarding)]
         command += [] if uses_master else ["-S", "none"]
         command += ["--", self._destination, REMOTE_SHELL]
         child = Child("ssh", command, output, environment, keep_stdin=True)

@@ -90,7 +90,8 @@ class Updates:
         """Return why the learner lacks the run's settings, if its operator has to act."""
         if self._site.rank:
             return ""
-        return self._current()[1] or OUTDATED * (self._is_outdated and not self._takes_changes)
+        stays_outdated = self._is_outdated and not self._takes_changes
+        return self._current()[1] or (OUTDATED if stays_outdated else "")
 
     def refuse_stale_file(self) -> None:
         """Raise SettingError if the run has a change that only a new file may bring."""

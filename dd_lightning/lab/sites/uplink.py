@@ -29,7 +29,8 @@ from dd_lightning.transport.learner_channel import KeyRefused
 from dd_lightning.transport.proxies import ProxyRefused
 from dd_lightning.transport.rendezvous import ProtocolMismatch
 
-ATTEMPT_S, PAUSE_S = 5.0, 1.0
+ATTEMPT_S = 5.0
+PAUSE_S = 1.0
 
 
 class Uplink:
@@ -48,7 +49,10 @@ class Uplink:
         accounts: Path,
         about: Callable[[], SiteReport],
     ) -> None:
-        self._syncer, self.keys, self._accounts, self._about = syncer, keys, accounts, about
+        self._syncer = syncer
+        self.keys = keys
+        self._accounts = accounts
+        self._about = about
         self.status: dict[str, Any] = {}  # of the run, at rank 0's last report
         self.wants_status = False  # although this is another rank
         self.changes: dict[str, Any] = {}  # of the run's settings, as of the last report
@@ -81,7 +85,8 @@ class Uplink:
             SettingError: the syncer has another key or version, or it or the proxy refuses us.
             OutageError: the syncer could not be reached.
         """
-        warnings, self.status = dict(self._unsent), {}
+        warnings = dict(self._unsent)
+        self.status = {}
         logged = dict(self._logged)
         reason = mask_text(reason)[:MOST_CHARACTERS]
         failures = [reason] if reason and state not in ("", QUEUED) else []
@@ -140,7 +145,8 @@ class Uplink:
 
         If all ranks report, each sends only its own files, since the nodes may share no disk.
         """
-        accounts, about = {}, self._about()
+        accounts = {}
+        about = self._about()
         for file in sorted(self._accounts.glob(f"{ACCOUNT}*.json")):
             rank = re.search(r"-rank(\d+)", file.name)
             if (int(rank[1]) if rank else 0) % about.ranks == about.rank:

@@ -26,9 +26,9 @@ WHOLLY = (
 def sample_weights(module: nn.Module) -> dict[str, Tensor]:
     """Return a few elements of each parameter, in host memory."""
     return {
-        canonical_name(name): copied_sample(one, ELEMENTS).cpu()
-        for name, one in module.named_parameters()
-        if not nn.parameter.is_lazy(one) and is_plain(one) and not one.is_meta
+        canonical_name(name): copied_sample(parameter, ELEMENTS).cpu()
+        for name, parameter in module.named_parameters()
+        if not nn.parameter.is_lazy(parameter) and is_plain(parameter) and not parameter.is_meta
     }
 
 
@@ -47,7 +47,8 @@ def replacement_remark(own: dict[str, Tensor], loaded: dict[str, Tensor]) -> Rem
         small, large = sorted([float(before.norm()), float(after.norm())])
         if (distance := (after - before).norm()) > ROUNDING * large:
             replaced.append(name)
-            rescaled += [name] * (len(before) >= SAMPLE and large > OTHER_SCALE * small)
+            if len(before) >= SAMPLE and large > OTHER_SCALE * small:
+                rescaled.append(name)
         elif distance <= ROUNDING * (before - before.mean()).norm():
             # Values near a constant, such as a norm's ones, are alike under any seed.
             has_equal |= len(before.unique()) >= SAMPLE // 4

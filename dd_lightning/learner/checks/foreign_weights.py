@@ -28,18 +28,21 @@ ELSEWHERE = (
 
 def require_reachable_weights(module: nn.Module, optimizers: Sequence[Any]) -> None:
     """Raise SettingError if the optimizers' next step would overwrite a merge."""
-    parts = [*module.modules(), *(getattr(one, "optimizer", None) for one in optimizers)]
-    classes = {base for one in (*parts, *optimizers) for base in type(one).__mro__}
-    own = {id(one): one for one in module.parameters()}
-    is_partitioned = any(hasattr(one, "ds_id") for one in own.values())
-    if is_partitioned or any(one.__module__.startswith("deepspeed.runtime.") for one in classes):
+    parts = [
+        *module.modules(),
+        *(getattr(optimizer, "optimizer", None) for optimizer in optimizers),
+    ]
+    classes = {base for part in (*parts, *optimizers) for base in type(part).__mro__}
+    own = {id(parameter): parameter for parameter in module.parameters()}
+    is_partitioned = any(hasattr(parameter, "ds_id") for parameter in own.values())
+    if is_partitioned or any(kind.__module__.startswith("deepspeed.runtime.") for kind in classes):
         raise SettingError(DEEPSPEED)
     stepped = held_by(map(stepping, optimizers))
     # A wrapper may step further optimizers, beside the one on which the learner has its hooks.
     is_elsewhere = bool(held_by(optimizers).keys() - stepped.keys() - own.keys())
     if stepped and own and stepped.keys().isdisjoint(own):
-        shapes = {one.shape for one in own.values() if not is_lazy(one)}
-        is_elsewhere |= shapes.isdisjoint(one.shape for one in stepped.values())
+        shapes = {parameter.shape for parameter in own.values() if not is_lazy(parameter)}
+        is_elsewhere |= shapes.isdisjoint(parameter.shape for parameter in stepped.values())
     if is_elsewhere:
-        names = sorted({type(one).__name__ for one in optimizers})
+        names = sorted({type(optimizer).__name__ for optimizer in optimizers})
         raise SettingError(ELSEWHERE.format(names=", ".join(names)))

@@ -23,15 +23,15 @@ class OwnGradients:
     def __init__(self, parameters: dict[str, Tensor]) -> None:
         self._norms: dict[str, Tensor | None] = {}
         self._hooks = [
-            self._watch(name, one)
-            for name, one in parameters.items()
-            if one.requires_grad and one.dim() > 1
+            self._watch(name, parameter)
+            for name, parameter in parameters.items()
+            if parameter.requires_grad and parameter.dim() > 1
         ]
 
     def digest(self) -> int:
         """Return a digest of the norms; 0 if none is positive and finite. Waits for the device."""
-        norms = [float(one) for _, one in sorted(self._norms.items()) if one is not None]
-        telling = tuple(one for one in norms if 0 < one < math.inf)
+        norms = [float(norm) for _, norm in sorted(self._norms.items()) if norm is not None]
+        telling = tuple(norm for norm in norms if 0 < norm < math.inf)
         return hash(telling) if telling else 0  # all processes hash numbers alike
 
     def close(self) -> None:
@@ -41,7 +41,7 @@ class OwnGradients:
     def _watch(self, name: str, parameter: Any) -> RemovableHandle:
         keep = partial(self._keep, name)
         if is_dtensor(parameter):  # FSDP2 calls no other hook of a shard
-            return parameter.register_post_accumulate_grad_hook(lambda one: keep(one.grad))
+            return parameter.register_post_accumulate_grad_hook(lambda leaf: keep(leaf.grad))
         handle = parameter.register_hook(keep)
         hooks = parameter._backward_hooks
         for key in list(hooks)[:-1]:  # the script's hooks may average, so they must come later

@@ -14,7 +14,7 @@ class Outsiders(Check):
 
     def __init__(self, training: Training) -> None:
         if outside := stepped_outside(training.optimizers, training.module):
-            shapes = some_names(str(list(one.shape)) for one in outside)
+            shapes = some_names(str(list(parameter.shape)) for parameter in outside)
             training.warn(
                 f"the optimizer trains parameters that are not in the model (shapes: {shapes}), so "
                 "they are neither merged nor exported: make them part of it, as a submodule or in "

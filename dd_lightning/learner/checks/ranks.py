@@ -49,11 +49,11 @@ class RanksDiffer(PrintedAlone, SettingError):
 def require_same_tensors(tensors: Sequence[TensorInfo], group: Group) -> None:
     """Raise RanksDiffer if the ranks' parameters differ in name or shape. Every rank must call this
     before the learner joins."""
-    own = [(one.name, str(one.shape)) for one in tensors if one.kind != "buffer"]
+    own = [(tensor.name, str(tensor.shape)) for tensor in tensors if tensor.kind != "buffer"]
     collected = group.collect(msgspec.msgpack.encode(own))
 
     def differing() -> str:
-        each = [msgspec.msgpack.decode(one, type=set[tuple[str, str]]) for one in collected]
+        each = [msgspec.msgpack.decode(encoded, type=set[tuple[str, str]]) for encoded in collected]
         return some_names({name for name, _ in set.union(*each) - set.intersection(*each)})
 
     if names := group.shared(differing, str):
@@ -101,7 +101,7 @@ class RanksAgree:
             if id(entry.tensor) in trained and is_plain(entry.tensor)
             if not (local and re.search(local, name))
         }
-        whole = {name: one for name, one in merged.items() if not entries[name].is_pinned}
+        whole = {name: tensor for name, tensor in merged.items() if not entries[name].is_pinned}
         ignored = {
             canonical_name(f"{path}.{name}".lstrip("."))
             for path, child in module.named_modules()
@@ -111,15 +111,15 @@ class RanksAgree:
             _refuse(sorted(ignored & whole.keys()))
         self._suspects = self._differing(whole)
         wrappers = (module if root is None else root).modules()
-        in_ddp = [one for one in wrappers if isinstance(one, DistributedDataParallel)]
-        spans = {one.process_group.size() for one in in_ddp}
-        spans |= {_span(one.tensor, group) for one in entries.values() if one.is_pinned}
+        in_ddp = [wrapper for wrapper in wrappers if isinstance(wrapper, DistributedDataParallel)]
+        spans = {wrapper.process_group.size() for wrapper in in_ddp}
+        spans |= {_span(entry.tensor, group) for entry in entries.values() if entry.is_pinned}
         if group.size not in spans:
-            shards = {name: one for name, one in merged.items() if is_dtensor(one)}
+            shards = {name: tensor for name, tensor in merged.items() if is_dtensor(tensor)}
             self._suspects |= self._differing(shards)
             if self._suspects:
                 self._origin = hash(tuple(_digests(self._suspects).values()))
-                is_first = all(_comes_first(one.tensor) for one in entries.values())
+                is_first = all(_comes_first(entry.tensor) for entry in entries.values())
                 self._gradients = OwnGradients(merged if is_first else {})
         self._unwrapped = {} if in_ddp or group.size == 1 else whole
 
@@ -174,9 +174,9 @@ def _digests(tensors: dict[str, Tensor], exactly: bool = False) -> dict[str, int
 
     def compute() -> dict[str, int]:
         return {  # of the bits, because `digest_of` rounds numbers
-            name: int(digest_of(sample(one).cpu().float().nan_to_num().view(torch.int32)))
-            for name, one in tensors.items()
-            if _comes_first(one)
+            name: int(digest_of(sample(tensor).cpu().float().nan_to_num().view(torch.int32)))
+            for name, tensor in tensors.items()
+            if _comes_first(tensor)
         }
 
     return guarded("whether the ranks agree", {}, compute)

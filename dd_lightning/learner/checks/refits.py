@@ -44,17 +44,19 @@ class Finished:
         """Remember a sample of the module's weights as a result of the finished training."""
         trained = [(n, p) for n, p in module.named_parameters() if p.requires_grad]
         chosen = spread(trained, TENSORS)
-        self.samples.append({canonical_name(name): rounded_sample(one) for name, one in chosen})
+        self.samples.append(
+            {canonical_name(name): rounded_sample(tensor) for name, tensor in chosen}
+        )
 
     def has_left(self, module: nn.Module) -> bool:
         """Return whether the module holds weights with which this training ended."""
-        own = {canonical_name(name): one for name, one in module.named_parameters()}
+        own = {canonical_name(name): parameter for name, parameter in module.named_parameters()}
         return not self.samples or any(
             all(
                 name in own and torch.equal(rounded_sample(own[name]), was)
-                for name, was in one.items()
+                for name, was in earlier.items()
             )
-            for one in self.samples
+            for earlier in self.samples
         )
 
     def require_same_model(self, module: nn.Module, group: Group | None, learner: str) -> None:

@@ -56,7 +56,8 @@ class UndoCheck(Check):
 
     SAMPLE = 256
     TRIALS = 96
-    UNDONE, LASTED = 6, 6  # the fewest verdicts that settle it
+    UNDONE = 6  # the fewest verdicts that prove a write undone
+    LASTED = 6  # the fewest that prove it lasting
 
     def __init__(
         self, optimizers: Sequence[Optimizer], find: Callable[[str], Tensor], count: int
@@ -108,8 +109,10 @@ class UndoCheck(Check):
 
     def _count_in(self, name: str, verdict: int) -> None:
         self._judged += 1
-        self._lasted += verdict < 0
-        self._undone += [name] * (verdict > 0)
+        if verdict < 0:
+            self._lasted += 1
+        elif verdict > 0:
+            self._undone.append(name)
         if self._lasted >= self.LASTED:
             self._left = 0
         names = sorted(set(self._undone))

@@ -193,7 +193,8 @@ class Pacing:
     def _counts(self) -> tuple[int, int]:
         """Return the steps that the loop has made, and the position of its schedulers."""
         # after the end a scheduler stays at its last step: some refuse to go beyond it
-        return self.own_steps + self._idle_steps, self._joined.steps - self.has_finished
+        position = self._joined.steps - 1 if self.has_finished else self._joined.steps
+        return self.own_steps + self._idle_steps, position
 
     def _reset_after_reload(self) -> None:
         """Reset the optimizers and warm up again if a reload has replaced the weights."""

@@ -120,7 +120,8 @@ class StepRates:
                 if rate is not None:
                     self._rates[each, index] = rate
         if self.schedules.has_gone_back:  # so has the guard's history, and the rate may rise again
-            self.peak, self.schedules.has_gone_back = 0.0, False
+            self.peak = 0.0
+            self.schedules.has_gone_back = False
         self.peak = min(MOST_FACTOR, max(self.peak, self._present_factor()))
         if self.is_idle:
             optimizer.zero_grad()

@@ -49,7 +49,9 @@ class Schedule:
         self.scheduler = getattr(scheduler, "scheduler", scheduler)  # inside accelerate's wrapper
         self.name = type(self.scheduler).__name__
         self.parts = list(_with_nested(self.scheduler))
-        counting = (one for one in self.parts if isinstance(getattr(one, "last_epoch", None), int))
+        counting = (
+            part for part in self.parts if isinstance(getattr(part, "last_epoch", None), int)
+        )
         self._counter = next(counting, None)
         self.at: int = self._counter.last_epoch if self._counter else 0
         is_one_cycle = isinstance(self.scheduler, lr_scheduler.OneCycleLR)
@@ -134,7 +136,9 @@ class Schedule:
         for part, saved in zip(self.parts, attributes, strict=True):
             for name, value in saved.items():
                 now = vars(part).get(name)
-                if not (isinstance(value, list) and isinstance(now, list) and now[len(value) :]):
+                are_lists = isinstance(value, list) and isinstance(now, list)
+                has_grown = are_lists and len(now) > len(value)  # type: ignore[arg-type]
+                if not has_grown:
                     vars(part)[name] = value
 
     def drives(self, index: int, group: dict[str, Any]) -> bool:
@@ -188,9 +192,16 @@ class WatchedSchedule(Schedule):
         self._signs: Any = None  # what shows that it was stepped, as of the last look or move
         self._lacks_past = False
         parameters = inspect.signature(self.scheduler.step).parameters.values()
-        plain = (one for one in parameters if one.kind == one.POSITIONAL_OR_KEYWORD)
-        needed = [one.name for one in plain if one.default is one.empty]
-        if needed and not (self.is_told_its_count and not self.scheduler.t_in_epochs):
+        plain = (
+            parameter
+            for parameter in parameters
+            if parameter.kind == parameter.POSITIONAL_OR_KEYWORD
+        )
+        needed = [parameter.name for parameter in plain if parameter.default is parameter.empty]
+        takes_our_count = (
+            self.is_told_its_count and not self.scheduler.t_in_epochs
+        )  # timm's, by steps
+        if needed and not takes_our_count:
             self.obstacle = f"its step() needs {needed[0]}, which only the loop knows"
 
     def begin(self, made: int, origin: int) -> None:
@@ -218,7 +229,8 @@ class WatchedSchedule(Schedule):
         self.at = self.at if self._counter else position * size
         self._habit = _Habit(size, 1, made * size, made)
         if 2 * self.at < position:  # far too few for a scheduler that is stepped with each step
-            self._habit.period, self._habit.calls = None, self.at
+            self._habit.period = None
+            self._habit.calls = self.at
         self._signs = self._read_signs()
 
     def state(self) -> dict[str, Any]:
@@ -236,13 +248,14 @@ class WatchedSchedule(Schedule):
             size = self._counter.last_epoch - self.at
             # CosineAnnealingWarmRestarts rounds `last_epoch` down, and keeps the rest in `T_cur`
             fraction = size % 1 or getattr(self._counter, "T_cur", 0) % 1
-            if size < 0 or fraction or (has_changed and not size):
+            is_told_its_epoch = size < 0 or fraction or (has_changed and not size)
+            if is_told_its_epoch:
                 self.obstacle = "the script tells it its epoch or step"
                 return True
         elif self._signs is None or self.is_told_its_count:
-            size = habit.size * is_due
+            size = habit.size if is_due else 0  # nothing shows its steps, so the habit is trusted
         else:
-            size = habit.size * has_changed
+            size = habit.size if has_changed else 0
         self.at = -1 if self.is_told_its_count else self.at + int(size)
         if size:
             self._learn(made, int(size))
@@ -279,7 +292,8 @@ class WatchedSchedule(Schedule):
         # On an empty disk, a call after the very first step may have been the end of a pass.
         has_one_early_call = habit.was_called and habit.called_at == 1
         has_interval = habit.was_called and not has_one_early_call
-        if self._assumed_from or has_interval or not 1 < period > made - habit.called_at:
+        is_plausible = period > max(1, made - habit.called_at)  # no such call was missed so far
+        if self._assumed_from or has_interval or not is_plausible:
             return
         if has_one_early_call:
             habit.calls -= habit.size
@@ -332,8 +346,11 @@ class WatchedSchedule(Schedule):
             self.doubt = self._not_by_step
 
     def _read_signs(self) -> Any:
-        numbers = [one for one in vars(self.scheduler).values() if isinstance(one, int | float)]
-        return [one for one in numbers if not math.isnan(one)]
+        """Return the scheduler's numbers, a change of which shows a step where it has no count."""
+        numbers = [
+            value for value in vars(self.scheduler).values() if isinstance(value, int | float)
+        ]
+        return [number for number in numbers if not math.isnan(number)]
 
     def target(self, position: int) -> int:
         habit = self._habit
@@ -366,9 +383,9 @@ def _with_nested(scheduler: Any) -> Iterator[Any]:
     """Yield the scheduler and the schedulers that it is made of."""
     yield scheduler
     for value in vars(scheduler).values():
-        for one in value if isinstance(value, list | tuple) else [value]:
-            if isinstance(one, lr_scheduler.LRScheduler):
-                yield from _with_nested(one)
+        for inner in value if isinstance(value, list | tuple) else [value]:
+            if isinstance(inner, lr_scheduler.LRScheduler):
+                yield from _with_nested(inner)
 
 
 def _restart(scheduler: Any) -> None:
@@ -376,7 +393,8 @@ def _restart(scheduler: Any) -> None:
     for part in _with_nested(scheduler):
         part.last_epoch = -1
         if isinstance(part, lr_scheduler.CosineAnnealingWarmRestarts):
-            part.T_cur, part.T_i = -1, part.T_0
+            part.T_cur = -1
+            part.T_i = part.T_0
     if isinstance(scheduler, lr_scheduler.SequentialLR):
         scheduler.last_epoch = 0
         _restart(scheduler._schedulers[0])

@@ -34,7 +34,7 @@ def check_division(loader: Any) -> tuple[Sketch, str]:
 
 
 def _sketch_whole(loader: Any) -> Sketch:
-    if any(isinstance(one, ShardSampler) and one.follows_source for one in parts_of(loader)):
+    if any(isinstance(part, ShardSampler) and part.follows_source for part in parts_of(loader)):
         return ()  # that sampler may choose any part of the data set
     return sketch_samples(whole_of(getattr(loader, "dataset", loader)))
 
@@ -42,9 +42,11 @@ def _sketch_whole(loader: Any) -> Sketch:
 def _names_learner() -> bool:
     if "DD_LEARNER" not in os.environ:
         return False
-    modules = (one for one in list(sys.modules.values()) if type(one) is ModuleType)
-    files = (Path(one.__file__) for one in modules if _has_own_file(one) and one.__file__)
-    return any(one.is_file() and b"DD_LEARNER" in one.read_bytes() for one in files)
+    modules = (module for module in list(sys.modules.values()) if type(module) is ModuleType)
+    files = (
+        Path(module.__file__) for module in modules if _has_own_file(module) and module.__file__
+    )
+    return any(file.is_file() and b"DD_LEARNER" in file.read_bytes() for file in files)
 
 
 def _has_own_file(module: ModuleType) -> bool:

@@ -24,7 +24,8 @@ from dd_lightning.protocol.messages import MOST_DOUBLINGS, MOST_FIELDS, DataSumm
 
 FIRST_DOUBLINGS = 7
 MOST_BATCHES = 2048
-KEYS, ELEMENTS = 256, 128  # of a sketch, and of a sample
+KEYS = 256  # in a sketch
+ELEMENTS = 128  # of a sample that its checksum covers
 LEAST_UNIQUE = 0.8  # else the tensor holds labels, or the stream has begun again
 GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # of Fibonacci hashing
 
@@ -42,10 +43,10 @@ class DrawnSamples:
     def add(self, batch: Any) -> None:
         """Record the next batch."""
         self._batches += 1
-        for field, one in enumerate(itertools.islice(tensors_of(batch), MOST_FIELDS)):
-            is_dense = one.layout == torch.strided and not (one.is_nested or one.is_meta)
-            if is_dense and one.numel():
-                self._coming[field].add(_checksums(local_part(one.detach())))
+        for field, tensor in enumerate(itertools.islice(tensors_of(batch), MOST_FIELDS)):
+            is_dense = tensor.layout == torch.strided and not (tensor.is_nested or tensor.is_meta)
+            if is_dense and tensor.numel():
+                self._coming[field].add(_checksums(local_part(tensor.detach())))
 
     def take(self, is_part: bool) -> Iterator[DataSummary]:
         """Yield the sketches that are due after a step."""
@@ -56,7 +57,7 @@ class DrawnSamples:
                 self._doublings[field] += 1
                 if drawn := _sketch(np.array(sums[: 1 << due], dtype=np.int64)):
                     yield DataSummary(0, drawn=drawn, doublings=due, field=field, is_part=is_part)
-        is_full = any(one > MOST_DOUBLINGS for one in self._doublings.values())
+        is_full = any(count > MOST_DOUBLINGS for count in self._doublings.values())
         if is_full or self._batches >= MOST_BATCHES:
             self.is_over = True
             self._sums.clear()

@@ -104,7 +104,7 @@ def shard_dataset(data: Any, slot: DataSlot, workers: int = 0) -> Any:
     part: Any
     if isinstance(data, Mapping) and all(isinstance(name, str) for name in data):
         kind: Any = type(data)
-        return kind({name: shard_dataset(one, slot) for name, one in data.items()})
+        return kind({name: shard_dataset(split, slot) for name, split in data.items()})
     if hasattr(datasets, "IterableDataset") and isinstance(data, datasets.IterableDataset):
         from datasets.distributed import split_dataset_by_node
 
@@ -193,7 +193,7 @@ def shard_loader(loader: Any, slot: DataSlot, ranks: int) -> Any:
     if loader.batch_sampler is None:
         return copy_with(loader, sampler=ShardSampler(loader.sampler, slot, ranks), _iterator=None)
     batches = _shard_batches(loader.batch_sampler, slot, ranks)
-    sampler = next(one for one in parts_of(batches) if isinstance(one, ShardSampler))
+    sampler = next(part for part in parts_of(batches) if isinstance(part, ShardSampler))
     return copy_with(loader, batch_sampler=batches, sampler=sampler, _iterator=None)
 
 
@@ -273,7 +273,8 @@ class ShardSampler(Sampler[Any]):
         self._epoch = self.epoch
         self._places.set_epoch(self._epoch)
         order = None if self._drawn is None else self._common_order()
-        self._epoch, self._sources_epoch = self._epoch + 1, getattr(self._source, "epoch", 0)
+        self._epoch = self._epoch + 1
+        self._sources_epoch = getattr(self._source, "epoch", 0)
         for place in self._places:
             yield place if order is None else order[place]
 

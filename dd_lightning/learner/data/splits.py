@@ -23,7 +23,8 @@ from dd_lightning.protocol.messages import MOST_KEYS
 
 MOST_INDICES = 2_000_000  # a larger subset is not looked at
 MOST_ROWS = 20_000  # only the first rows of the underlying data set get keys
-MOST_ELEMENTS, MOST_FIELDS = 64, 16  # of one sample
+MOST_ELEMENTS = 64  # of one sample
+MOST_FIELDS = 16  # of one sample
 Sketch = tuple[int, ...]
 
 
@@ -54,13 +55,13 @@ def _source(data: Any) -> tuple[Any, Any]:
     """Return the data set beneath all subsets, and the indices that are used (None for all)."""
     chosen = []
     if isinstance(data, DataLoader):
-        chosen = [one.indices for one in parts_of(data) if isinstance(one, SubsetRandomSampler)]
+        chosen = [part.indices for part in parts_of(data) if isinstance(part, SubsetRandomSampler)]
         data = data.dataset
     while True:
         if isinstance(data, Subset):
             chosen.append(data.indices)
             data = data.dataset
-        elif inner := [one for one in _columns(data) if isinstance(one, Subset)]:
+        elif inner := [column for column in _columns(data) if isinstance(column, Subset)]:
             data = inner[0]  # a wrapper, which adds a transform
         else:
             break
@@ -92,8 +93,10 @@ def _columns(data: Any) -> list[Any]:
     for value in getattr(data, "__dict__", {}).values():
         found += [value, *value[:MOST_FIELDS]] if type(value) is tuple else [value]
     kinds = (list, np.ndarray, torch.Tensor, Subset)  # no subclasses, which may read files
-    found = [one for one in found if type(one) in kinds]
-    return [one for one in found if _is_readable(one) and unguarded_length(one) == length]
+    found = [column for column in found if type(column) in kinds]
+    return [
+        column for column in found if _is_readable(column) and unguarded_length(column) == length
+    ]
 
 
 def _keys(source: Any, rows: Any, folders: bool = True) -> set[int]:
@@ -102,7 +105,9 @@ def _keys(source: Any, rows: Any, folders: bool = True) -> set[int]:
     numbers: Sequence[int] = range(min(length, MOST_ROWS))
     if rows is not None:
         numbers = np.unique(rows[rows < min(length, MOST_ROWS)]).tolist()
-    keys = {zlib.crc32(b"".join(_bytes(one[row], folders) for one in columns)) for row in numbers}
+    keys = {
+        zlib.crc32(b"".join(_bytes(column[row], folders) for column in columns)) for row in numbers
+    }
     if 2 * len(keys) > len(numbers):  # else the columns are mere labels
         return keys
     return set() if rows is None else {zlib.crc32(b"%d/%d" % (row, length)) for row in numbers}
@@ -126,5 +131,5 @@ def _bytes(value: Any, folders: bool, depth: int = 2) -> bytes:
         return text[-16 * MOST_ELEMENTS :].encode(errors="replace")
     if depth and type(value) in (list, tuple, dict):
         items = list(value.values()) if isinstance(value, dict) else value
-        return b",".join(_bytes(one, folders, depth - 1) for one in items[:MOST_FIELDS])
+        return b",".join(_bytes(item, folders, depth - 1) for item in items[:MOST_FIELDS])
     return b""

@@ -71,7 +71,7 @@ class OwnPart(_Stage):
     """Drops the shards of the other learners."""
 
     def __call__(self, shards: Iterable[Shard]) -> Iterator[Shard]:
-        return (one for one in shards if self.part(one) == self.index)
+        return (shard for shard in shards if self.part(shard) == self.index)
 
 
 class ByParts(_Stage):
@@ -108,7 +108,7 @@ class OwnPartFirst(_Stage):
         for found in self.passes(shards):
             if self.index >= self.count:  # a learner beyond the planned ones shares a part
                 random.Random(self.index).shuffle(found)
-            for shard in sorted(found, key=lambda one: (self.part(one) - first) % self.count):
+            for shard in sorted(found, key=lambda shard: (self.part(shard) - first) % self.count):
                 self._next[worker] = self.part(shard) + 1
                 yield shard
                 if worker == 0:
@@ -131,7 +131,7 @@ def stagger(data: Any, index: int, count: int, ranks: int, warns: bool = True) -
         shards = len(set(urls))
         readers = count * ranks * workers
         are_enough.append(shards >= readers)
-        if any(isinstance(one, _Stage) for one in stages):
+        if any(isinstance(stage, _Stage) for stage in stages):
             continue
         if shards < readers and warns:
             log.warning(TOO_FEW, shards, count, ranks, workers, readers)
@@ -268,7 +268,11 @@ def divide(data: Any, index: int, count: int, ranks: int, loader_workers: int) -
 
 def is_divided(data: Any) -> bool:
     """Return whether `divide` has made this loader or stream."""
-    return any(isinstance(stage, OwnPart) for one, _ in _pipelines(data) for stage in one.pipeline)
+    return any(
+        isinstance(stage, OwnPart)
+        for pipeline, _ in _pipelines(data)
+        for stage in pipeline.pipeline
+    )
 
 
 def is_pipeline(data: Any) -> bool:
@@ -278,7 +282,7 @@ def is_pipeline(data: Any) -> bool:
 
 def _is_sliced(data: Any) -> bool:
     """Return whether samples are chosen by their position in shards that are not resampled."""
-    if all(hasattr(one.pipeline[0], "nshards") for one, _ in _pipelines(data)):
+    if all(hasattr(pipeline.pipeline[0], "nshards") for pipeline, _ in _pipelines(data)):
         return False
     has_slice = is_pipeline(data) and bool(_places(data.pipeline, ("islice",)))
     return has_slice or any(map(_is_sliced, _inside(data)[1]))
@@ -289,8 +293,8 @@ def _divided(data: Any, index: int, count: int) -> Any:
     if urls := _urls(data):
         inner = [*inner, OwnPart(urls, index, count)]
     else:
-        inner = [_divided(one, index, count) for one in inner]
-    if not inner or any(one is None for one in inner):
+        inner = [_divided(part, index, count) for part in inner]
+    if not inner or any(part is None for part in inner):
         return None
     if name != "pipeline":
         return copy_with(data, **{name: inner if name == "datasets" else inner[0]}, _iterator=None)
@@ -306,8 +310,8 @@ def _pipelines(data: Any, workers: int = 1) -> Iterator[tuple[Any, int]]:
     if _urls(data):
         yield data, workers
         return
-    for one in _inside(data)[1]:
-        yield from _pipelines(one, max(workers, getattr(data, "num_workers", 0)))
+    for inner in _inside(data)[1]:
+        yield from _pipelines(inner, max(workers, getattr(data, "num_workers", 0)))
 
 
 def _inside(data: Any) -> tuple[str, list[Any]]:
@@ -327,7 +331,7 @@ def _urls(data: Any) -> list[str]:
     if not is_pipeline(data):
         return []
     sources = getattr(data.pipeline[0], "sources", data.pipeline[:1])  # several in a YAML file
-    lists = (getattr(one, "urls", None) for one in sources)
+    lists = (getattr(source, "urls", None) for source in sources)
     is_opened = _places(data.pipeline, OPENERS)  # else the source may yield samples itself
     if not (is_opened or type(data.pipeline[0]).__module__.startswith("webdataset.")):
         return []
@@ -340,5 +344,5 @@ def _function_of(stage: Any) -> Any:
 
 def _places(stages: list[Any], words: tuple[str, ...]) -> list[int]:
     functions = map(_function_of, stages)
-    names = (getattr(one, "__name__", type(one).__name__) for one in functions)
+    names = (getattr(function, "__name__", type(function).__name__) for function in functions)
     return [at for at, name in enumerate(names) if at and any(word in name for word in words)]

@@ -25,7 +25,9 @@ class LastDownload:
         self._group = group
         self._identity = identity
         self._session: LearnerSession | None = None
-        if isinstance(session, LearnerSession) and any(one.lacking for one in session.syncers):
+        if isinstance(session, LearnerSession) and any(
+            syncer.lacking for syncer in session.syncers
+        ):
             self._session = _OPEN[identity] = session
 
     @property

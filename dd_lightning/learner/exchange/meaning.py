@@ -38,11 +38,15 @@ IGNORED = (
 
 def tokenizer_of(options: Options, *owners: Any) -> Any:
     """Return the tokenizer or processor from the options, or else from one of `owners`, or None."""
-    held = (getattr(one, name, None) for one in owners for name in ("processor", "tokenizer"))
+    held = (getattr(owner, name, None) for owner in owners for name in ("processor", "tokenizer"))
     if options.tokenizer is not None:
         return options.tokenizer
     return next(
-        (one for one in held if hasattr(one, "save_pretrained") and not isinstance(one, nn.Module)),
+        (
+            attribute
+            for attribute in held
+            if hasattr(attribute, "save_pretrained") and not isinstance(attribute, nn.Module)
+        ),
         None,
     )
 

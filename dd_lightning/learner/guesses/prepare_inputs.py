@@ -54,11 +54,14 @@ def _values(holder: Any, name: str) -> list[Any]:
     if holder is os.environ:
         return [os.environ.get(name)] if name.isidentifier() else []
     if isinstance(holder, type):
-        own = (vars(one) for one in holder.__mro__ if not one.__module__.startswith(FRAMEWORKS))
-        found = [one[name] for one in own if name in one]
-        return [getattr(one, "fget", getattr(one, "__func__", one)) for one in found]
+        own = (vars(kind) for kind in holder.__mro__ if not kind.__module__.startswith(FRAMEWORKS))
+        found = [namespace[name] for namespace in own if name in namespace]
+        return [getattr(member, "fget", getattr(member, "__func__", member)) for member in found]
     values = vars(holder)
-    tables = (values, *(values.get(one, {}) for one in ("_modules", "_parameters", "_buffers")))
+    tables = (
+        values,
+        *(values.get(registry, {}) for registry in ("_modules", "_parameters", "_buffers")),
+    )
     name = "_hparams" if name == "hparams" and name not in values else name
     return [table[name] for table in tables if name in table and name != "trainer"]
 
@@ -71,7 +74,7 @@ class _Inputs(Pickler):
         super().__init__(SimpleNamespace(write=self.digest.update))
         self.names = {method}
         self.holders = [owner, type(owner), os.environ]
-        self._methods = {one for _, one in methods_of(type(owner))}
+        self._methods = {method for _, method in methods_of(type(owner))}
 
     def persistent_id(self, value: Any) -> Any:
         if value is self.holders[0] or value is os.environ or isinstance(value, logging.Logger):
@@ -79,10 +82,10 @@ class _Inputs(Pickler):
         if isinstance(value, set | frozenset):  # its order differs between processes
             return sorted(value, key=repr)
         if isinstance(value, ModuleType | type):
-            if is_of_project(value) and not any(value is one for one in self.holders):
+            if is_of_project(value) and not any(value is holder for holder in self.holders):
                 self.holders.append(value)
                 if isinstance(value, type):  # no code names `__init__` or `__call__`
-                    return [one for name, one in methods_of(value) if name.startswith("__")]
+                    return [method for name, method in methods_of(value) if name.startswith("__")]
             return value.__name__
         return None
 
@@ -114,7 +117,11 @@ def _is_project_module(name: str) -> bool:
 
 
 def _globals_in(code: CodeType) -> Iterator[str]:
-    yield from (one.argval for one in dis.get_instructions(code) if "_GLOBAL" in one.opname)
+    yield from (
+        instruction.argval
+        for instruction in dis.get_instructions(code)
+        if "_GLOBAL" in instruction.opname
+    )
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _globals_in(constant)

@@ -252,7 +252,7 @@ class FabricStrategy:
         During training, a new one replaces those that share its parameters.
         """
         learner = self._learner
-        new = [one for one in optimizers if one not in self._optimizers]
+        new = [optimizer for optimizer in optimizers if optimizer not in self._optimizers]
         if learner is None:
             self._optimizers += new
             return
@@ -262,9 +262,17 @@ class FabricStrategy:
                 "an optimizer of another model is set up after the learner has joined its run; "
                 "allowed: before the first batch. A new model needs a new Fabric and its own run."
             )
-        old = [one for one in self._optimizers if not taken.isdisjoint(parameter_ids(one))]
-        self._optimizers = [one for one in self._optimizers if one not in old] + new
-        self._schedulers = [one for one in self._schedulers if _optimizer_of(one) not in old]
+        old = [
+            optimizer
+            for optimizer in self._optimizers
+            if not taken.isdisjoint(parameter_ids(optimizer))
+        ]
+        self._optimizers = [
+            optimizer for optimizer in self._optimizers if optimizer not in old
+        ] + new
+        self._schedulers = [
+            scheduler for scheduler in self._schedulers if _optimizer_of(scheduler) not in old
+        ]
         learner.use(self._optimizers, self._schedulers, begins_at=begins_at)
 
     def process_dataloader(self, dataloader: Any) -> Any:
@@ -299,7 +307,12 @@ class FabricStrategy:
 
     @property
     def _trained(self) -> list[nn.Module]:
-        stepped = {id(p) for one in self._optimizers for g in one.param_groups for p in g["params"]}
+        stepped = {
+            id(p)
+            for optimizer in self._optimizers
+            for g in optimizer.param_groups
+            for p in g["params"]
+        }
         return [m for m in self._modules if any(id(p) in stepped for p in m.parameters())]
 
     def _make_learner(self) -> Learner:
@@ -320,7 +333,7 @@ class FabricStrategy:
             timeout=getattr(self, "_timeout", None),
             counts_tokens=mesh is None or mesh["tensor_parallel"].get_local_rank() == 0,
             most_skipped=None if scaler is None else MOST_SKIPPED,
-            companions=[one for one in self._modules if one not in trained],
+            companions=[module for module in self._modules if module not in trained],
         )
         learner = Learner(
             model,
@@ -513,8 +526,8 @@ def _optimizer_of(scheduler: Any) -> Any:
 
 def _has_optimizer(state: Any) -> bool:
     return isinstance(state, dict) and any(
-        isinstance(one, Optimizer) or (isinstance(one, dict) and "param_groups" in one)
-        for one in state.values()
+        isinstance(value, Optimizer) or (isinstance(value, dict) and "param_groups" in value)
+        for value in state.values()
     )
 
 
@@ -537,9 +550,11 @@ def _end(learner: Learner, error: BaseException | None) -> None:
 
 
 def _by_name(name: str, package: str | None) -> Any:
-    package = package or next((one for one in FABRICS if one in sys.modules), FABRICS[0])
+    package = package or next(
+        (candidate for candidate in FABRICS if candidate in sys.modules), FABRICS[0]
+    )
     registry = importlib.import_module(f"{package}.strategies").STRATEGY_REGISTRY
-    known = [one for one in registry if isinstance(registry[one]["strategy"], type)]
+    known = [key for key in registry if isinstance(registry[key]["strategy"], type)]
     if name != "auto" and name not in known:
         raise SettingError(f"inner is {name!r}; allowed: auto | {' | '.join(known)}, or an object.")
     return registry.get("ddp" if name == "auto" else name)

@@ -43,10 +43,10 @@ def place_checkpoints(trainer: Any, places: Places) -> None:
 def is_of_callback(trainer: Any, path: Any) -> bool:
     """Return whether a checkpoint callback saves this file, into the folder that it was given."""
     return any(
-        path in (getattr(one, "last_model_path", ""), getattr(one, "best_model_path", ""))
-        or path in getattr(one, "best_k_models", ())
-        for one in trainer.checkpoint_callbacks
-        if Path(path).is_relative_to(getattr(one, "dirpath", None) or os.devnull)
+        path in (getattr(callback, "last_model_path", ""), getattr(callback, "best_model_path", ""))
+        or path in getattr(callback, "best_k_models", ())
+        for callback in trainer.checkpoint_callbacks
+        if Path(path).is_relative_to(getattr(callback, "dirpath", None) or os.devnull)
     )
 
 

@@ -49,7 +49,8 @@ class Epoch(NamedTuple):
         """
         batches = min(steps * self.accumulated, self.batches)
         is_last_one_too = batches % self.accumulated and not batches % frequency
-        return batches // math.lcm(self.accumulated, frequency) + bool(is_last_one_too)
+        calls = batches // math.lcm(self.accumulated, frequency)
+        return calls + 1 if is_last_one_too else calls
 
 
 class EpochPlan:
@@ -176,7 +177,8 @@ class TrainerSchedule(Schedule):
             self.obstacle = f"it watches {config.monitor}, which only the loop knows"
 
     def begin(self, made: int, origin: int) -> None:
-        self._origin, self._first = origin, self.at
+        self._origin = origin
+        self._first = self.at
 
     def resume(self, made: int, position: int, saved: dict[str, Any] | None) -> None:
         if saved is not None and "plan" in saved:

@@ -66,11 +66,11 @@ def own_address(routes: Sequence[Route | None], rank: int) -> str:
     other nodes know it by.
     """
     route = routes[rank]
-    if route is None or len({one[0] for one in routes if one}) == 1:
+    if route is None or len({route[0] for route in routes if route}) == 1:
         return ""
     if not is_loopback(route[0]):
         return route[0]
-    return next((one[1] for one in routes if one and not is_loopback(one[1])), "")
+    return next((route[1] for route in routes if route and not is_loopback(route[1])), "")
 
 
 def interface_of(address: str) -> str:

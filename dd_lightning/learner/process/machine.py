@@ -35,9 +35,11 @@ NCCL_BYTES = 3.3e9  # for sending shards among eight H100s, as NVIDIA/nccl#1685 
 
 # Assumed seconds for a GB at a step boundary. `doctor --learner` measures a whole boundary.
 DEVICE_S = {"cpu": 1 / 2, "gpu": 1 / 1000}  # a copy within the device
-IN_NODE_S, BETWEEN_NODES_S = 1 / 350, 1 / 50  # through rank 0's NVLink, or its network card
+IN_NODE_S = 1 / 350  # through rank 0's NVLink
+BETWEEN_NODES_S = 1 / 50  # through rank 0's network card
 # These were measured on a CPU.
-PIECES_S, BLENDED_PIECES_S = 0.22, 2.6  # out and in, while training waits; with a rebase too
+PIECES_S = 0.22  # out and in, while training waits
+BLENDED_PIECES_S = 2.6  # the same with a rebase
 TRANSFER_S = 15e-6  # in Python, for one send or receive
 
 
@@ -72,7 +74,7 @@ def gpu_memory_of(
     block = 2 ** math.ceil(math.log2(size))
     if piece is not None:
         return DEVICE_PIECES * size, PINNED_PIECES * block
-    on_device = STAGED_FRAGMENTS + BLENDED_FRAGMENTS * (apply != "overwrite")
+    on_device = STAGED_FRAGMENTS + (0 if apply == "overwrite" else BLENDED_FRAGMENTS)
     return on_device * size, PINNED_FRAGMENTS * block
 
 
@@ -98,7 +100,9 @@ def boundary_s(
     if in_pieces:
         each_s += BLENDED_PIECES_S if blends else PIECES_S
     if not is_sharded:  # one broadcast
-        return gigabytes * (each_s + (ranks > 1) * (BETWEEN_NODES_S if nodes > 1 else IN_NODE_S))
+        if ranks > 1:
+            each_s += BETWEEN_NODES_S if nodes > 1 else IN_NODE_S
+        return gigabytes * each_s
     passes = 2 + blends  # of all shards, to rank 0 or from it
     each_s += passes * ((1 / nodes - 1 / ranks) * IN_NODE_S + (1 - 1 / nodes) * BETWEEN_NODES_S)
     return gigabytes * each_s + passes * tensors * (ranks - 1) * TRANSFER_S
@@ -119,7 +123,8 @@ def host_memory(
         each += HALF_BYTES
     if device == "cpu":
         return PROCESS_BYTES + parameters * (each + TRAINING_BYTES)
-    each += WEIGHT_BYTES * (algorithm.apply == "rebase")  # the base of its own changes
+    if algorithm.apply == "rebase":
+        each += WEIGHT_BYTES  # the base of its own changes
     _, pinned = gpu_memory_of(parameters, algorithm.fragments, algorithm.apply, gpu_memory)
     return PROCESS_BYTES + parameters * each + pinned
 
@@ -148,12 +153,13 @@ def node_memory(
     frozen_bytes = WEIGHT_BYTES * frozen
     is_sharded |= device == "gpu" and TRAINING_BYTES * parameters + frozen_bytes > gpu_memory
     replicas = 1 / nodes if is_sharded else ranks
-    trained_here = (replicas - is_first) * (device == "cpu")  # `host_memory` counts one replica
+    uncounted = replicas - 1 if is_first else replicas  # `host_memory` counts one replica
+    trained_here = uncounted if device == "cpu" else 0
     each = STATE_BYTES * replicas + TRAINING_BYTES * trained_here
     steady = 0.0
     if is_first:
         steady = host_memory(algorithm, parameters, device, gpu_memory, True, has_half_weights)
-    frozen_copies = 2 * replicas + (is_sharded and is_first)
+    frozen_copies = 2 * replicas + (1 if is_sharded and is_first else 0)
     return round(
         steady + parameters * each + frozen_copies * frozen_bytes + ranks * RANK_BYTES[device]
     )

@@ -46,7 +46,9 @@ def following(
     yield
     if not pairs:
         return
-    if not everywhere(all(one.version[1] == 0 for at in syncers for one in at.core.fragments)):
+    if not everywhere(
+        all(fragment.version[1] == 0 for at in syncers for fragment in at.core.fragments)
+    ):
         warn(TOO_LATE)
         return
     for other, source in pairs:
@@ -56,7 +58,9 @@ def following(
 
 def _weights(module: nn.Module) -> list[Tensor]:
     return [
-        local_part(one.detach()) for one in module.parameters() if not nn.parameter.is_lazy(one)
+        local_part(parameter.detach())
+        for parameter in module.parameters()
+        if not nn.parameter.is_lazy(parameter)
     ]
 
 

@@ -43,10 +43,10 @@ def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group |
     sharded = {canonical_name(name): tensor for name, tensor in named if is_dtensor(tensor)}
     whole = {}
     _require(records := _records(weights, group))
-    for one in records:
-        name = one.name
-        shape = one.shape
-        dtype = dtype_of(one)
+    for record in records:
+        name = record.name
+        shape = record.shape
+        dtype = dtype_of(record)
         value = weights[name] if group.leads else torch.empty(shape, dtype=dtype, device="cpu")
         group.broadcast(value)
         if name in sharded:
@@ -82,7 +82,7 @@ def _require(weights: Sized) -> None:
 
 def _records(weights: Mapping[str, Tensor], group: Group) -> list[Extra]:
     """Return the names, shapes and dtypes of rank 0's weights, on every rank."""
-    own = [record_of(name, "", "", one, one.shape) for name, one in weights.items()]
+    own = [record_of(name, "", "", tensor, tensor.shape) for name, tensor in weights.items()]
     data = torch.frombuffer(bytearray(msgspec.msgpack.encode(own)), dtype=torch.uint8)
     length = group.all_gather([len(data)])[0][0]
     if not group.leads:

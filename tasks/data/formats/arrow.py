@@ -54,18 +54,18 @@ def open_arrow(file: File, reading: Reading) -> Iterator[Chunks]:
         columns = reading.columns(reader.schema.names)
 
         def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
-            owns, first = part.owns(), 0
+            owns = part.owns()
+            first = 0
             with damage():
                 for batch in batches:
                     each = batch.nbytes / max(1, len(batch))
                     for number, row, size in own_rows(batch.select(columns), first, owns):
-                        at, name = (
-                            offset + int(each * (number - first)),
-                            f"{file.name} row {number}",
-                        )
+                        at = offset + int(each * (number - first))
+                        name = f"{file.name} row {number}"
                         done = min(1.0, (at + each) / (file.size or np.inf))
                         yield Record(name, size, done, row, reading.decode, number, at)
-                    first, offset = first + len(batch), offset + batch.nbytes
+                    first = first + len(batch)
+                    offset = offset + batch.nbytes
 
         yield with_schema(Chunks(1, read, "stream", 2 * memory), reader.schema, columns, reading)
 
@@ -109,7 +109,9 @@ def with_schema(chunks: Chunks, schema: Any, columns: list[str], reading: Readin
     classes = {}
     with suppress(ValueError, KeyError, TypeError):  # not written by `datasets`
         features = json.loads(schema.metadata[b"huggingface"])["info"]["features"]
-        classes = {name: one["names"] for name, one in features.items() if "names" in one}
+        classes = {
+            name: feature["names"] for name, feature in features.items() if "names" in feature
+        }
     has_bytes = any("binary" in str(schema.field(name).type) for name in columns)
     has_paths = reading.image_path is not None and not has_bytes
     return replace(chunks, has_paths=has_paths, is_checked=True, classes=classes)
@@ -132,8 +134,8 @@ def _cells(column: Any, own: list[int]) -> list[Any]:
 def _without_nulls(cell: Any) -> Any:
     """Remove null fields, with which Arrow pads each tool and call to match the file's others."""
     if isinstance(cell, dict):
-        return {key: _without_nulls(one) for key, one in cell.items() if one is not None}
-    return [_without_nulls(one) for one in cell] if isinstance(cell, list) else cell
+        return {key: _without_nulls(value) for key, value in cell.items() if value is not None}
+    return [_without_nulls(item) for item in cell] if isinstance(cell, list) else cell
 
 
 def _size(cell: Any) -> int:

@@ -39,7 +39,9 @@ def text_by_suffix(files: Sequence[File], field: str, setting: str, notes: Accou
         SettingError: only files such as a README would be chosen, and larger files left out.
     """
     formats = {file: format_of(file, TEXT) for file in files if not file.has_suffix(".ds")}
-    usable = [file for file, one in formats.items() if one in (PLAIN, JSON, PARQUET, TOKENS)]
+    usable = [
+        file for file, its_format in formats.items() if its_format in (PLAIN, JSON, PARQUET, TOKENS)
+    ]
     usable = [file for file in usable if not _is_metadata(file, field)]
     found = keep(files, usable, "no format of text", notes)
     packed = {file.url + suffix for file in found for suffix in COMPRESSIONS}

@@ -74,11 +74,11 @@ def choose(
     captions = [file for file in unknown if file.has_suffix(".txt") and _stem(file) in stems]
     keep(unknown, captions, f"no format of {TEXT if kind == TEXT else 'images'}", notes)
     rivals: dict[Format, Rival] = {}
-    for one in filter(None, by_format):
+    for candidate in filter(None, by_format):
         has_rival = len(by_format) > 1 or bool(images)
-        fit, has_paths = _inspect(by_format[one], one, has_rival, opener, notes)
+        fit, has_paths = _inspect(by_format[candidate], candidate, has_rival, opener, notes)
         if fit:
-            rivals[one] = fit, images if has_paths else []
+            rivals[candidate] = fit, images if has_paths else []
     if images and (kind != CAPTIONS or captions or len(images) == len(data)):
         rivals[IMAGE] = images, captions
     if not rivals:
@@ -97,7 +97,7 @@ def without_side_files(files: Sequence[File], kind: str, account: Account) -> li
     loose = [file for file in files if not (file.named or file.has_suffix(*IMAGE_SUFFIXES))]
     formats = {file.url: format_of(file, TEXT) for file in loose}
     cards = {f.url for f in loose if formats[f.url] in (PLAIN, None) and _CARD.search(f.name)}
-    others = {one for url, one in formats.items() if url not in cards}
+    others = {its_format for url, its_format in formats.items() if url not in cards}
     is_prose = kind == TEXT and others - {None} == {PLAIN}  # then a README further down is text
     tokens = [file for file in loose if formats[file.url] is TOKENS]
     is_tokenized = kind == TEXT and any(role_of(file, False) == TRAIN for file in tokens)
@@ -146,14 +146,14 @@ def check_left_out(
 
 
 def _inspect(
-    files: list[File], one: Format, has_rival: bool, opener: Opener, notes: Account
+    files: list[File], candidate: Format, has_rival: bool, opener: Opener, notes: Account
 ) -> tuple[list[File], bool]:
     """Return the files whose rows have what the task reads, and whether these name image files.
 
     Among files whose names differ only in numbers, the largest is inspected first. If it fits, all
     of them are kept.
     """
-    if one is PLAIN or (one is TAR and not has_rival):
+    if candidate is PLAIN or (candidate is TAR and not has_rival):
         return files, False
     families = defaultdict(list)
     for file in files:
@@ -162,7 +162,8 @@ def _inspect(
     if len(families) == 1 and not has_rival:  # reading will say what is wrong
         return files, False
     most = INSPECTED["remote" if is_url(files[0].url) else "local"]
-    unfit, has_paths = set(), False
+    unfit = set()
+    has_paths = False
     for family in spread(list(families.values()), most):
         reason, paths = first_rows(max(family, key=lambda file: file.size or 0), opener)
         has_paths |= paths
@@ -199,14 +200,18 @@ def _winner(rivals: Mapping[Format, Rival], notes: Account) -> Rival:
     if len(rivals) == 1:
         return next(iter(rivals.values()))
     roles = by_role([file for files, _ in rivals.values() for file in files], Account())
-    held_out, tests = set(roles.validation), set(roles.test)
-    trains = {one: bool(set(rivals[one][0]) - held_out - tests) for one in rivals}
-    best = max(rivals, key=lambda one: (trains[one], sum(map(estimate_bytes, rivals[one]))))
+    held_out = set(roles.validation)
+    tests = set(roles.test)
+    trains = {candidate: bool(set(rivals[candidate][0]) - held_out - tests) for candidate in rivals}
+    best = max(
+        rivals,
+        key=lambda candidate: (trains[candidate], sum(map(estimate_bytes, rivals[candidate]))),
+    )
     kept, used = rivals[best]
-    for one, (files, _) in rivals.items():
-        if one not in (best, IMAGE):
+    for rival, (files, _) in rivals.items():
+        if rival not in (best, IMAGE):
             # A validation set may have a format of its own.
-            wanted = set() if trains[one] or held_out & set(kept) else held_out
+            wanted = set() if trains[rival] or held_out & set(kept) else held_out
             files = keep(files, [file for file in files if file not in tests], "a test set", notes)
             own = [file for file in files if file.named or file in wanted]
             kept = kept + keep(files, own, f"most of the data is {best.name}", notes)
@@ -215,7 +220,10 @@ def _winner(rivals: Mapping[Format, Rival], notes: Account) -> Rival:
 
 def _nothing(files: Sequence[File], kind: str, setting: str, notes: Account) -> SettingError:
     suffixes = [
-        s for one in FORMATS if kind in one.kinds and one is not IMAGE for s in one.suffixes
+        s
+        for candidate in FORMATS
+        if kind in candidate.kinds and candidate is not IMAGE
+        for s in candidate.suffixes
     ]
     what, more = {
         TEXT: (TEXT, f"text and JSON also as {', '.join(COMPRESSIONS)}"),
@@ -230,7 +238,7 @@ def _nothing(files: Sequence[File], kind: str, setting: str, notes: Account) -> 
 
 def _largest(files: Sequence[File]) -> str:
     names = [file.name for file in sorted(files, key=lambda file: -(file.size or 0))[:3]]
-    return ", ".join(names + ["..."] * (len(files) > 3))
+    return ", ".join([*names, "..."] if len(files) > 3 else names)
 
 
 def _stem(file: File) -> str:

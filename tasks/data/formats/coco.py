@@ -51,14 +51,19 @@ def coco_rows(blocks: Iterable[bytes]) -> Iterator[tuple[Row, int]]:
             raise UnfitFile("too large a JSON object", "write one image and its captions a line")
     if b'"caption"' not in content and b'"sentences"' not in content:
         raise UnfitFile("annotations without captions")
-    captions, size = defaultdict(list), len(content)
+    captions = defaultdict(list)
+    size = len(content)
     with damage_as("damaged COCO captions", ValueError, KeyError, TypeError, AttributeError):
-        whole = json.loads(content, object_hook=lambda one: {k: one[k] for k in _KEPT & set(one)})
+        whole = json.loads(
+            content, object_hook=lambda entry: {k: entry[k] for k in _KEPT & set(entry)}
+        )
         del content
         for note in whole.pop("annotations", ()):
             captions[note["image_id"]].append(note.get("caption"))
         for image in whole["images"]:
             names = (image.get(key) for key in ("filepath", "filename", "file_name"))
-            own = [one["raw"] for one in image.get("sentences", ())] or captions[image.get("id")]
+            own = [sentence["raw"] for sentence in image.get("sentences", ())] or captions[
+                image.get("id")
+            ]
             row = {"image": "/".join(filter(None, names)), "caption": own, SPLIT: image.get(SPLIT)}
             yield row, size // len(whole["images"])

@@ -88,7 +88,9 @@ def _header_line(head: list[str], delimiters: list[str], reading: Reading) -> in
 
     A single such name may also be a cell of the data, so it counts only below narrower lines.
     """
-    best, most, widest = 0, 0, 0
+    best = 0
+    most = 0
+    widest = 0
     for number, (line, delimiter) in enumerate(zip(head, delimiters, strict=True)):
         cells = next(_csv_rows([line[:MAX_HEADER]], io.StringIO(), delimiter), [])
         names = [cell.strip() for cell in cells if cell.strip()]
@@ -96,7 +98,8 @@ def _header_line(head: list[str], delimiters: list[str], reading: Reading) -> in
             needed = len(reading.columns(names))
             is_below_title = widest < max(2, len(names)) or (needed > 1 and not most)
             if needed > most and is_below_title:
-                best, most = number, needed
+                best = number
+                most = needed
         widest = max(widest, len(names))
     return best
 
@@ -104,7 +107,8 @@ def _header_line(head: list[str], delimiters: list[str], reading: Reading) -> in
 def _csv_rows(first: list[str], text: IO[str], delimiter: str) -> Iterator[list[str]]:
     """Yield a table's rows. An unclosed quote spoils its own row only, not the following ones."""
     csv.field_size_limit(max(csv.field_size_limit(), MAX_CELL))
-    waiting, taken = deque(first), list[str]()
+    waiting = deque(first)
+    taken = list[str]()
 
     def lines() -> Iterator[str]:
         while line := waiting.popleft() if waiting else text.readline():

@@ -75,7 +75,9 @@ def parse_row(line: bytes) -> tuple[Row, tuple[str, ...]]:
         raise BadSample("no JSON", error) from None
     if _SURROGATE.search(text):  # half of a pair stops a tokenizer
         whole = json.loads(json.dumps(row, ensure_ascii=False).encode(errors="replace"))
-        row, repaired = whole, repaired + ("half a character",) * (whole != row)
+        if whole != row:
+            repaired += ("half a character",)
+        row = whole
     return row if isinstance(row, dict) else {}, repaired
 
 
@@ -103,7 +105,9 @@ def _is_indented(head: bytes) -> bool:
 def _elements(blocks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the elements of a file that is one JSON array, each as its JSON text."""
     texts = codecs.iterdecode(blocks, "utf-8-sig", "surrogateescape")
-    text, at, parse = next(texts).lstrip(), 1, json.JSONDecoder(strict=False).raw_decode
+    text = next(texts).lstrip()
+    at = 1
+    parse = json.JSONDecoder(strict=False).raw_decode
     while True:
         at = _BETWEEN.match(text, at).end()  # type: ignore[union-attr]
         if text.startswith("]", at):
@@ -118,7 +122,8 @@ def _elements(blocks: Iterable[bytes]) -> Iterator[bytes]:
                 raise BadFile("no JSON, or too long a row", error) from None
             if not (more := "".join(itertools.islice(texts, 1 + len(begun) // BLOCK_BYTES))):
                 raise BadFile("no JSON, or cut off", error) from None
-            text, at = begun + more, 0
+            text = begun + more
+            at = 0
         else:
             yield text[at:end].encode(errors="surrogateescape")
             at = end

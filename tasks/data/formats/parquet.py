@@ -56,7 +56,8 @@ class _Exact(io.RawIOBase):
 @contextmanager
 def open_parquet(file: File, reading: Reading) -> Iterator[Chunks]:
     """Open a Parquet file. Raises UnfitFile if it lacks the needed columns."""
-    arrow, parquet = require("pyarrow", file), require("pyarrow.parquet", file)
+    arrow = require("pyarrow", file)
+    parquet = require("pyarrow.parquet", file)
     damage = partial(damage_as, "damaged parquet file", arrow.ArrowException, OSError)
     with opened(file, seeks=True) as stream:
         with damage():  # buffered: a row group may have a gigabyte
@@ -73,7 +74,8 @@ def open_parquet(file: File, reading: Reading) -> Iterator[Chunks]:
         def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
             # Dealt rows are a fair sample of a sorted group; the sequential order has ranges.
             own = (Part() if file.pieces else part).of(counts[chunk])
-            own, first = range(firsts[chunk] + own.start, firsts[chunk] + own.stop), firsts[chunk]
+            own = range(firsts[chunk] + own.start, firsts[chunk] + own.stop)
+            first = firsts[chunk]
             owns = part.owns() if file.pieces else own.__contains__
             # A dictionary hides the size of images that repeat.
             rows = min(batch_rows(row_bytes[chunk]), 8 if reading.image_path else PAGE_ROWS)
@@ -83,10 +85,8 @@ def open_parquet(file: File, reading: Reading) -> Iterator[Chunks]:
                     table.iter_batches(rows, [chunk], columns, use_threads=False) if own else ()
                 ):
                     for number, row, size in own_rows(batch, first, owns):
-                        name, done = (
-                            f"{file.name} row {number}",
-                            (number + 1 - own.start) / len(own),
-                        )
+                        name = f"{file.name} row {number}"
+                        done = (number + 1 - own.start) / len(own)
                         yield Record(name, size, done, row, reading.decode, number)
                     if (first := first + len(batch)) >= own.stop:
                         return

@@ -34,11 +34,13 @@ PASSAGE_BYTES = 2**14  # longer plain text is cut into documents of at most this
 @contextmanager
 def open_plain(file: File, reading: Reading) -> Iterator[Chunks]:
     """Open a file of plain text."""
-    is_packed, cut = file.has_suffix(*COMPRESSIONS), partial(_passages, limit=reading.passage_bytes)
+    is_packed = file.has_suffix(*COMPRESSIONS)
+    cut = partial(_passages, limit=reading.passage_bytes)
     with opened(file, seeks=not is_packed) as stream:
         if is_packed or wide_encoding(peek(stream)):
             rows = (
-                (None if one.isspace() else one, len(one)) for one in cut(unpacked(file, stream))
+                (None if piece.isspace() else piece, len(piece))
+                for piece in cut(unpacked(file, stream))
             )
             yield streamed(file, stream, rows, reading.decode)
         else:

@@ -152,7 +152,8 @@ def _blocks(stream: IO[bytes], start: int, end: int, count: int = 2**14) -> Iter
     """Read a byte range in growing blocks, so that a look at the first rows fetches little."""
     while start < end:
         yield read_at(stream, start, min(count, end - start))
-        start, count = start + count, min(8 * count, REQUEST_BYTES)
+        start = start + count
+        count = min(8 * count, REQUEST_BYTES)
 
 
 def line_start(stream: IO[bytes], offset: int, limit: int) -> int | None:
@@ -180,11 +181,14 @@ def streamed(
     """
 
     def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
-        owns, numbers = part.owns(), Numbers()
+        owns = part.owns()
+        numbers = Numbers()
         for index, (row, size, done) in enumerate(_with_progress(rows, stream, file.size)):
             if row is None:
                 continue
-            number, name, path = index, f"{file.name} {label[0]}{index + label[1]}", None
+            number = index
+            name = f"{file.name} {label[0]}{index + label[1]}"
+            path = None
             if image_path is not None:
                 path = image_path(row)
                 number = numbers.of(ascii(index if path is None else path).encode())
@@ -240,7 +244,8 @@ def _unpacked(file: File, stream: IO[bytes]) -> Iterator[bytes]:
 
 def _zstd(zstandard: ModuleType, stream: IO[bytes]) -> Iterator[bytes]:
     """Decompress frame by frame, since zstandard's own stream does not notice a truncated file."""
-    decompressor, frame = zstandard.ZstdDecompressor(max_window_size=2**31), None
+    decompressor = zstandard.ZstdDecompressor(max_window_size=2**31)
+    frame = None
     with damage_as("damaged or cut off", zstandard.ZstdError):
         for packed in iter(partial(stream.read, 2**14), b""):
             while packed:

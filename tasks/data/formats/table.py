@@ -28,7 +28,9 @@ from .reading import (
 from .tar import PACKED_TARS, open_tar
 from .tokens import open_tokens
 
-TEXT, CAPTIONS, CLASSES = "text", "captions", "classes"
+TEXT = "text"
+CAPTIONS = "captions"
+CLASSES = "classes"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -64,10 +66,10 @@ FORMATS = (
     IMAGE := Format("image files", IMAGE_SUFFIXES, (CAPTIONS, CLASSES), _open_image),
 )
 _BY_SUFFIX = {
-    suffix + packed: one
-    for one in FORMATS
-    for suffix in one.suffixes
-    for packed in ("", *(COMPRESSIONS if one.may_be_compressed else ()))
+    suffix + packed: candidate
+    for candidate in FORMATS
+    for suffix in candidate.suffixes
+    for packed in ("", *(COMPRESSIONS if candidate.may_be_compressed else ()))
 }
 _TABLES_AS_TEXT = ("captions.txt", ".token.txt", ".token")  # Flickr8k and 30k
 

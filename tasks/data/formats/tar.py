@@ -43,17 +43,16 @@ def open_tar(file: File, reading: Reading) -> Iterator[Chunks]:
     with opened(file) as stream:
 
         def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
-            owns, numbers = part.owns(), Numbers()
+            owns = part.owns()
+            numbers = Numbers()
             if offset:
                 stream.seek(offset)
             for key, fields, at in _samples(stream):
                 expect(stream, offset + 4 * at + BLOCK_BYTES)  # whoever stops early fetches little
                 image = (images_of(fields) or [key.encode(errors="surrogateescape")])[0]
                 if owns(number := numbers.of(image)):
-                    size, done = (
-                        sum(map(len, fields.values())),
-                        stream.tell() / (file.size or np.inf),
-                    )
+                    size = sum(map(len, fields.values()))
+                    done = stream.tell() / (file.size or np.inf)
                     name = f"{key} in {file.name}"
                     yield Record(name, size, done, fields, reading.decode, number, offset + at)
 
@@ -90,8 +89,10 @@ def _samples(stream: IO[bytes]) -> Iterator[tuple[str, Fields, int]]:
     Raises:
         BadFile: the stream is not a tar, or is truncated. Earlier samples are yielded first.
     """
-    key, fields = "", dict[str, bytes]()
-    damage, start = None, 0
+    key = ""
+    fields = dict[str, bytes]()
+    damage = None
+    start = 0
     try:
         for name, content, offset in _members(stream):
             folder, slash, base = name.rpartition("/")
@@ -100,7 +101,8 @@ def _samples(stream: IO[bytes]) -> Iterator[tuple[str, Fields, int]]:
                 yield key, fields, start
                 fields = {}
             start = start if fields else offset
-            key, fields[field.lower()] = folder + slash + stem, content
+            key = folder + slash + stem
+            fields[field.lower()] = content
     except BadFile as error:
         damage = error
     if fields:

@@ -48,7 +48,8 @@ def open_tokens(file: File, reading: Reading) -> Iterator[Chunks]:
             raise UnfitFile(f"numbers of type {dtype}, no token ids")
         if rest:
             raise BadFile("no whole number of token ids", f"read as {dtype}; task.data.token_dtype")
-        count, at_once = chunk_count(file, length * width, reading), REQUEST_BYTES // width
+        count = chunk_count(file, length * width, reading)
+        at_once = REQUEST_BYTES // width
 
         def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
             whole = Part().share(chunk, count).of(length)
@@ -57,7 +58,8 @@ def open_tokens(file: File, reading: Reading) -> Iterator[Chunks]:
                 size = min(at_once, own.stop - first) * width
                 block = np.frombuffer(read_at(stream, header + first * width, size), dtype)
                 for at in range(0, len(block), TOKEN_RUN):
-                    ids, name = block[at : at + TOKEN_RUN], f"{file.name} at token {first + at}"
+                    ids = block[at : at + TOKEN_RUN]
+                    name = f"{file.name} at token {first + at}"
                     done = (first + at + len(ids) - own.start) / len(own)
                     yield Record(name, ids.nbytes, done, ids, reading.decode)
 

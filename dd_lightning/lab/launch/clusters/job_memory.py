@@ -57,7 +57,8 @@ def with_learner_memory(
     """
     if not (parameters := settings.launcher.parameters):
         return dict(options)
-    config, name = settings.syncer_for(parameters), settings.experiment.learner.name
+    config = settings.syncer_for(parameters)
+    name = settings.experiment.learner.name
     needed = node_memory(
         config.algorithm,
         parameters,

@@ -18,7 +18,8 @@ from dd_lightning.lab.launch.jobs import restarts
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
 
-HEAD, LEARNER = "syncer", "learner"  # names of scripts and logs
+HEAD = "syncer"  # the name of the syncer's script and log
+LEARNER = "learner"  # and of a learner's
 SHARD = "shard"  # the job array of the syncers after the first
 IDS = "ids"  # folder with an empty file for each job, as learner-4711
 FATE_FILE = "fate.sh"
@@ -90,12 +91,15 @@ class BatchScripts:
         if re.search(r"[\\\n]", str(folder)):
             allowed = "under launcher=slurm, a path without a backslash or a line break"
             raise refuse("hydra.run.dir", str(folder.parent), allowed)
-        self._settings, self._processes = settings, processes
-        self._folder, self._names = folder, names
+        self._settings = settings
+        self._processes = processes
+        self._folder = folder
+        self._names = names
 
     def options(self, part: str) -> dict[str, Any]:
         """Return the `sbatch` options for `HEAD`, `SHARD` or `LEARNER`. The user's come first."""
-        launcher, experiment = self._settings.launcher, self._settings.experiment
+        launcher = self._settings.launcher
+        experiment = self._settings.experiment
         given = launcher.learner or {}
         if part != LEARNER:
             given = syncer_options(self._settings, index=int(part == SHARD))
@@ -121,7 +125,8 @@ class BatchScripts:
                 own["cpus_per_task"] = CPUS_PER_GPU
         has_gpus = bool(gpus_per_node(given) or given.get("gpus_per_task") or given.get("gpus"))
         options = own | given
-        ranks, nodes = ranks_per_node(options), _least(options, "nodes")
+        ranks = ranks_per_node(options)
+        nodes = _least(options, "nodes")
         # Slurm books the same on all nodes of a job, so each gets what the first needs.
         return with_learner_memory(self._settings, options, ranks, has_gpus, nodes)
 

@@ -33,7 +33,8 @@ def with_open_keys(words: Iterable[str]) -> list[str]:
 
     A setting of the syncer may also have its bare name, as the syncer's warnings print it.
     """
-    words, found = list(words), []
+    words = list(words)
+    found = []
     resumes = _resumes(words)  # A resume need not name the run's launcher and task again.
     for word in words:
         key, equals, value = word.partition("=")

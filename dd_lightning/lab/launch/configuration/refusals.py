@@ -84,7 +84,8 @@ def one_line(error: BaseException) -> str:
 
 
 def _unknown_key(error: ConfigKeyError | ConfigAttributeError) -> str:
-    parent, name = error.parent_node, str(error.full_key)
+    parent = error.parent_node
+    name = str(error.full_key)
     allowed = [str(key) for key in parent] if isinstance(parent, DictConfig) else []
     prefix, dot, key = name.rpartition(".")
     hint = did_you_mean(key, allowed, f"{prefix}{dot}")
@@ -92,8 +93,8 @@ def _unknown_key(error: ConfigKeyError | ConfigAttributeError) -> str:
     if name.startswith("network.") and key in optional:
         return f"{name} is not in this network's file. To add it, type +{name}=VALUE."
     below: Any = OmegaConf.to_container(parent) if isinstance(parent, DictConfig) else {}
-    meant = [one for one in flatten(below, f"{prefix}{dot}") if one.endswith(f".{key}")]
-    if meant := [one for one in meant if not one.startswith("hydra.")]:
+    meant = [path for path in flatten(below, f"{prefix}{dot}") if path.endswith(f".{key}")]
+    if meant := [path for path in meant if not path.startswith("hydra.")]:
         hint = f" Did you mean {' or '.join(meant)}?"
     if key == "_target_":  # Hydra merges a mapping into the one that is there
         hint = f" For a class of your own: '~{prefix}' '+{prefix}={{_target_: your.Class, ...}}'."

@@ -31,7 +31,8 @@ KINDS = {
     "MI300X": (1307, 192),
 }
 GPUS_PER_NODE = 8  # at most, at a site without a scheduler
-KIND, COUNT = r"(?P<kind>[A-Z][\w -]*?)", r"(?P<count>[1-9]\d{0,5})"
+KIND = r"(?P<kind>[A-Z][\w -]*?)"
+COUNT = r"(?P<count>[1-9]\d{0,5})"
 SPELLINGS = (rf"{KIND} *(:| X) *{COUNT}", rf"{COUNT} *[X\u00d7] *{KIND}")
 
 
@@ -49,7 +50,9 @@ class Gpus(NamedTuple):
 
 def read_gpus(text: str, memory_gb: float | None = None) -> Gpus:
     """Read `H100:8` or `8xH100`. `memory_gb` replaces the kind's own, as `V100-32GB` does."""
-    found = next(filter(None, (re.fullmatch(one, text.strip().upper()) for one in SPELLINGS)), None)
+    found = next(
+        filter(None, (re.fullmatch(spelling, text.strip().upper()) for spelling in SPELLINGS)), None
+    )
     if found is None:
         raise refuse("gpus", text, "the kind and the number of all the site's GPUs, as H100:8")
     words = re.sub(r"NVIDIA|GEFORCE|TESLA|SXM\d?|HBM\w*|RTX(?=.?A)", "", found["kind"])

@@ -26,7 +26,8 @@ OVERRIDABLE = ("trainer", "task", "learner")  # the groups in which learners may
 DATA_FILES = ("train", "text", "path", "source")  # those of `task.data` that say what is trained on
 RUN_DATASET = "run"  # the files that the experiment itself names
 NAME = re.compile(r"\w[\w.-]{0,63}")
-OPEN_PORT, LOOPBACK = "tcp://0.0.0.0:29400", "tcp://127.0.0.1:0"
+OPEN_PORT = "tcp://0.0.0.0:29400"
+LOOPBACK = "tcp://127.0.0.1:0"
 MOST_FAULTS = 20  # that one message names
 NEEDED_BESIDE: dict[str, dict[str, Any]] = {  # so that a key can be checked without the others
     "gpus": {"gpu_memory_gb": 1},
@@ -85,8 +86,8 @@ class Site(Struct, frozen=True, kw_only=True):
             )
         if not isinstance(self.task.get("data", {}), Mapping):
             raise refuse("task.data", self.task["data"], "a mapping, as {train: PATH}")
-        for one in () if self.address is None else self.address.split(","):
-            parse_address(one.strip())
+        for address in () if self.address is None else self.address.split(","):
+            parse_address(address.strip())
 
     @property
     def own_gpus(self) -> Gpus | None:
@@ -134,10 +135,10 @@ class Site(Struct, frozen=True, kw_only=True):
         files = [data[key] for key in DATA_FILES if data.get(key)]
         if self.dataset is not None or not files:
             return self.dataset or default
-        are_urls = all(isinstance(one, str) and is_url(one) for one in files)
+        are_urls = all(isinstance(file, str) and is_url(file) for file in files)
         if not are_urls:
             return f"site {name}"
-        return " ".join(bare_url(one).partition("?")[0] for one in files)
+        return " ".join(bare_url(file).partition("?")[0] for file in files)
 
 
 class Share(Struct, frozen=True, kw_only=True):

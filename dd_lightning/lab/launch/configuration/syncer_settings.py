@@ -45,7 +45,7 @@ def _names(values: Any, key: str) -> list[str]:
     """Split a dotted key. A name that `values` has, such as a site's, keeps its own dots."""
     if not isinstance(values, Mapping) or "." not in key:
         return key.split(".")
-    known = (one for one in map(str, values) if key.startswith(f"{one}."))
+    known = (section for section in map(str, values) if key.startswith(f"{section}."))
     first = max(known, key=len, default=key.partition(".")[0])
     return [first, *_names(values.get(first), key[len(first) + 1 :])]
 
@@ -94,7 +94,8 @@ def with_stored_keys(values: Mapping[str, Any]) -> dict[str, Any]:
         raise SettingError(f"{GROUP}.{name} cannot be set here. {refused[name]}")
     check_keys(group, OPEN, f"{GROUP}.")
     for name in sorted(group.keys() & ALIASES):
-        alias, value = ALIASES[name], group.pop(name)
+        alias = ALIASES[name]
+        value = group.pop(name)
         if (other := value_at(found, alias)) not in (None, value, getattr(SyncerConfig(), name)):
             said = f"{alias}={other} has no effect beside {GROUP}.{name}={value}."
             warnings.warn(said, stacklevel=3)
@@ -114,7 +115,9 @@ def syncer_config(values: Mapping[str, Any], **decided: Any) -> SyncerConfig:
         keys["max_steps"] = MAX_STEPS
     given = {name: value_at(values, key) for name, key in keys.items()} | decided
     try:
-        return SyncerConfig.load({name: one for name, one in given.items() if one is not None})
+        return SyncerConfig.load(
+            {name: value for name, value in given.items() if value is not None}
+        )
     except SettingError as error:
         name, _, rest = str(error).partition(" ")
         raise SettingError(f"{keys.get(name, name)} {rest}") from error

@@ -18,7 +18,8 @@ from dd_lightning.lab.launch.settings import Settings, learner_values
 from dd_lightning.lab.launch.supervision import EVALUATOR, learner_role
 from dd_lightning.locks import lock_free_byte
 
-COUNT, PROBLEM = "gpus", "gpu_problem"  # keys of the line that `main` prints
+COUNT = "gpus"  # a key of the line that `main` prints
+PROBLEM = "gpu_problem"  # another
 MAY_USE_GPUS = ("auto", "gpu", "cuda")  # values of `accelerator`
 WORKERS_GPU = "DD_WORKERS_GPU"  # set in a sweep's worker that has taken one
 
@@ -31,7 +32,7 @@ def visible_gpus(count: int | None = None) -> list[str]:
             give the number.
     """
     if (given := os.environ.get(gpu_variable())) is not None:
-        return [one for one in given.split(",") if one][:count]
+        return [device for device in given.split(",") if device][:count]
     if count is None:
         count = len(gpu_files())
     return [str(index) for index in range(count)]
@@ -42,7 +43,8 @@ def deal_by_ranks(ranks: Mapping[str, int], gpus: Sequence[str]) -> dict[str, li
 
     No role gets a GPU twice, so one with more ranks than there are GPUs gets too few.
     """
-    shares, taken = {}, 0
+    shares = {}
+    taken = 0
     for role, count in ranks.items():
         turns = range(taken, taken + min(count, len(gpus)))
         shares[role] = [gpus[turn % len(gpus)] for turn in turns]
@@ -63,7 +65,10 @@ def deal_gpus(settings: Settings, gpus: Sequence[str]) -> dict[str, list[str]]:
         return {EVALUATOR: []}  # the syncer's job has booked none: they are other jobs'
     learners = settings.learner_ids if settings.launcher.is_local else []
     if settings.experiment.is_script:
-        return {learner_role(one): deal_evenly(int(one), len(learners), gpus) for one in learners}
+        return {
+            learner_role(learner): deal_evenly(int(learner), len(learners), gpus)
+            for learner in learners
+        }
     ranks = {}
     for learner in learners:
         own = learner_values(settings.values, learner)

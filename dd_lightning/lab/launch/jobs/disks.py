@@ -21,5 +21,7 @@ def is_on_network_disk(folder: Path, mounts: Path = MOUNTS) -> bool:
         _, point, kind, *_ = line.split(" ")
         types[Path(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), point))] = kind
     folder = folder.resolve()
-    kind = next((types[one] for one in (folder, *folder.parents) if one in types), "")
+    kind = next(
+        (types[ancestor] for ancestor in (folder, *folder.parents) if ancestor in types), ""
+    )
     return NETWORK.fullmatch(kind) is not None

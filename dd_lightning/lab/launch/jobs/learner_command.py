@@ -20,7 +20,8 @@ def learner_command(
     """
     if not experiment.is_script:
         return [*PYTHON, "-m", "dd_lightning.lab.launch.learner", str(config), *flags], {}
-    script, arguments = experiment.task["script"], experiment.task.get("arguments", ())
+    script = experiment.task["script"]
+    arguments = experiment.task.get("arguments", ())
     return [*PYTHON, script, *map(str, arguments)], {RUN_CONFIG: str(config.absolute())}
 
 

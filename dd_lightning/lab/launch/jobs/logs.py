@@ -32,7 +32,9 @@ def failure_reason(log: Path, start: int = 0) -> str:
     with open(log, "rb") as file:
         file.seek(max(start, file.seek(0, os.SEEK_END) - TAIL_BYTES))
         text = file.read().decode(errors="replace")
-    exception, last, in_traceback = "", "", False
+    exception = ""
+    last = ""
+    in_traceback = False
     for line in (RANK.sub("", line).rstrip() for line in text.splitlines()):
         if line.endswith(TRACEBACK):  # a progress bar may stand before it
             in_traceback = True
@@ -41,7 +43,8 @@ def failure_reason(log: Path, start: int = 0) -> str:
         elif line and not line[0].isspace():
             last = line
             if in_traceback:
-                exception, in_traceback = line, False
+                exception = line
+                in_traceback = False
     reason = exception or last
     if (full := DISK_FULL.search(text)) and exception and full[0] not in reason:
         reason = f"{full[0]}, then {reason}"  # torch reports a failed write in words of its own
@@ -54,7 +57,9 @@ class DataProgress:
     def __init__(
         self, log: Path, say: Callable[[str], None], clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._log, self._say, self._clock = log, say, clock
+        self._log = log
+        self._say = say
+        self._clock = clock
         self._lines = NewLines(log)
         self._began_s = self._said_s = clock()
 

@@ -43,8 +43,11 @@ class Patience:
         least_bytes: int = AT_END_BYTES,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._timeout_s, self._moved, self._least_bytes = timeout_s, moved, least_bytes
-        self._clock, self._until_s = clock, clock() + timeout_s
+        self._timeout_s = timeout_s
+        self._moved = moved
+        self._least_bytes = least_bytes
+        self._clock = clock
+        self._until_s = clock() + timeout_s
         self._seen, self._written_before = self._count()
 
     def _count(self) -> tuple[int, int]:
@@ -53,7 +56,8 @@ class Patience:
 
     def is_over(self) -> bool:
         """Look at the processes, and return whether to give them up."""
-        now, (moved, written) = self._clock(), self._count()
+        now = self._clock()
+        (moved, written) = self._count()
         if abs(moved - self._seen) >= self._least_bytes:  # it falls when one of them ends
             cached = min(max(0, written - self._written_before), MOST_CACHED_BYTES)
             self._seen = moved

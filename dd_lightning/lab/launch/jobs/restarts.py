@@ -17,7 +17,10 @@ from typing import Literal, NamedTuple
 
 from dd_lightning.errors import ExitCode
 
-DONE, LEFT, RESTART, GIVE_UP = "done", "left", "restart", "give up"
+DONE = "done"
+LEFT = "left"
+RESTART = "restart"
+GIVE_UP = "give up"
 CRASH_LOOP = 5  # failed starts in a row with the same exit code, after which it is given up
 MOST_FAILED_STARTS = 20  # the same where their exit codes differ
 QUICK_CRASH_S = 600.0

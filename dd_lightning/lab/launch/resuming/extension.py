@@ -70,7 +70,8 @@ def without_effect(
         is_taken = is_changeable(key) and not is_lost_on_script(key, stored)
         if is_taken or is_among(key, ("launcher.resume", "hydra")):
             return False
-        new, old = value_at(given, key), value_at(stored, key)
+        new = value_at(given, key)
+        old = value_at(stored, key)
         if given is None or (key not in given and "." not in key):  # such as experiment=NAME
             return True
         return not (_is_decided(key, new) or _choice(new) == _choice(old))
@@ -157,7 +158,8 @@ def store_changes(settings: Settings, folder: Path, changes: Mapping[str, Any]) 
         for key in ("timeouts.rejoin", *filter(None, map(syncer_key, changes))):
             set_value(syncer, key, value_at(checked, key))  # `rejoin` follows the restarts
         # what is `auto` again stays open if the syncer is to choose it
-        before, now = syncer.get("undecided", ()), settings.syncer.undecided
+        before = syncer.get("undecided", ())
+        now = settings.syncer.undecided
         syncer["undecided"] = [
             name
             for name in automatic.NAMES

@@ -50,7 +50,9 @@ class OptimizerSettings(pl.Callback):
         into the optimizers, and all others restore these from the checkpoint afterwards."""
         if self._configured is None or self._checkpoint is None:
             return
-        checkpoint, self._checkpoint, groups = self._checkpoint, None, _groups(trainer)
+        checkpoint = self._checkpoint
+        self._checkpoint = None
+        groups = _groups(trainer)
         for group, options in zip(groups, self._configured, strict=True):
             group.update(options)
         states = checkpoint.get("lr_schedulers", ())
@@ -60,8 +62,12 @@ class OptimizerSettings(pl.Callback):
         ]
         if not trainer.strategy.lightning_restore_optimizer:
             return
-        saved = [group for one in checkpoint["optimizer_states"] for group in one["param_groups"]]
-        if [len(one["params"]) for one in saved] != [len(one["params"]) for one in groups]:
+        saved = [
+            group for state in checkpoint["optimizer_states"] for group in state["param_groups"]
+        ]
+        if [len(saved_group["params"]) for saved_group in saved] != [
+            len(group["params"]) for group in groups
+        ]:
             raise SettingError(
                 "task.module has changed, and its optimizer has other parameter groups than "
                 f"{trainer.ckpt_path}. Take the change back, or move this learner's checkpoints "
@@ -83,7 +89,8 @@ def _advanced(scheduler: Any, steps: int) -> Any:
     """Return a new scheduler's state after so many steps. One that needs a metric starts anew."""
     if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
         if isinstance(scheduler, LambdaLR):
-            scheduler.last_epoch, steps = steps - 1, 1
+            scheduler.last_epoch = steps - 1
+            steps = 1
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", r".*`optimizer\.step\(\)`")
             for _ in range(steps):

@@ -34,7 +34,8 @@ RECORDED = ("task", "trainer", "algorithm", "launcher.sites", *ENDS)
 
 def completed(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Return the changes with those that follow from them. Raises SettingError."""
-    sites, following = sites_of(stored), {}
+    sites = sites_of(stored)
+    following = {}
     changes = {key: value for key, value in changes.items() if not is_lost_on_script(key, stored)}
     new = {key: value for key, value in changes.items() if value != value_at(stored, key)}
     for key, value in new.items():
@@ -67,12 +68,16 @@ def _derived(stored: Mapping[str, Any]) -> list[str]:
     algorithm = {"auto_version": 1, **stored["algorithm"]}
     if "script" in stored["task"] or algorithm["preset"] != AUTO:
         return []
-    names = [one for one in automatic.OUTER if automatic.value_of(algorithm, one) == AUTO]
+    names = [
+        setting for setting in automatic.OUTER if automatic.value_of(algorithm, setting) == AUTO
+    ]
     if algorithm["sync_every"] == AUTO:  # of a large model, whose syncer chooses too
         return names
     for some in (automatic.OUTER, *zip(automatic.OUTER)):
         found = automatic.decide(algorithm, some, value_at(stored, MAX_STEPS), stored["learners"])
-        if all(automatic.value_of(algorithm, one) in (AUTO, found[one]) for one in some):
+        if all(
+            automatic.value_of(algorithm, setting) in (AUTO, found[setting]) for setting in some
+        ):
             return [*some]
     return names
 
@@ -87,7 +92,8 @@ def differences(
 
 def check_changed_task(settings: Settings, changed: Mapping[str, Any]) -> None:
     """Raise SettingError if the task refuses a change, before the run's files have it."""
-    values, sites = settings.values, sites_of(settings.values)
+    values = settings.values
+    sites = sites_of(settings.values)
     keys = [pair for key in changed if is_steerable((pair := of_site(key, sites))[1])]
     if not keys:
         return
@@ -105,9 +111,12 @@ def record(folder: Path, settings: Settings, changed: Mapping[str, list[Any]]) -
     """
     if not changed:
         return
-    step = next((one.step for one in read_history(folder / "syncer")), 0)
+    step = next((saved.step for saved in read_history(folder / "syncer")), 0)
     own = {f"site {name}": site.overrides for name, site in sites_of(settings.values).items()}
-    own |= {f"learner {n}": one for n, one in (settings.experiment.learner.overrides or {}).items()}
+    own |= {
+        f"learner {n}": overrides
+        for n, overrides in (settings.experiment.learner.overrides or {}).items()
+    }
     now = last_second(folder / TAPE)
     with contextlib.closing(TapeWriter(folder / TAPE)) as tape:
         for key, pair in changed.items():

@@ -31,8 +31,10 @@ class SlotData(pl.Callback):
         share: Callable[[int], tuple[int, int]],
         expected: int,
     ) -> None:
-        self._build, self._share = build, share
-        self._built_for, self._rng = share(expected), rng_states()
+        self._build = build
+        self._share = share
+        self._built_for = share(expected)
+        self._rng = rng_states()
         self._restored: dict[str, Any] | None = None
         self.data = build(*self._built_for)
 
@@ -52,7 +54,8 @@ class SlotData(pl.Callback):
             return
         current = rng_states()
         restore_rng(self._rng)  # so that a random split draws the numbers that it drew before
-        self.data, self._built_for = self._build(part, parts), (part, parts)
+        self.data = self._build(part, parts)
+        self._built_for = (part, parts)
         trainer._data_connector.attach_datamodule(trainer.lightning_module, self.data)
         trainer._data_connector.prepare_data()
         self.data.setup(stage=trainer.state.fn)

@@ -34,7 +34,8 @@ def observers_of(learner: Learner, config: Path) -> list[Callable[[], None]]:
     name = learner.adapter.options.identity.learner
     values = learner_values(read_yaml(config), name)
     callbacks: list[Any] = callbacks_of_run(values, name, config.parent / "learners" / name)
-    trainer, model = AsTrainer(learner), learner.model
+    trainer = AsTrainer(learner)
+    model = learner.model
     for callback in callbacks:
         callback.on_train_start(trainer, model)
         callback.on_train_batch_start(trainer, model, None, 0)
