@@ -49,7 +49,10 @@ PORTS = (
     "from every learner to the syncer's machine, TCP: the port of --listen (launcher.listen), as "
     "29400; directly, or through DD_PROXY. Learners need no open port."
 )
-TRAINED_CASES = ("float32", "bf16", "ddp", "fsdp2", "compile", "kill")
+TRAINED_CASES = (
+    *("float32", "bf16", "fp16", "muon", "large"),
+    *("ddp", "fsdp2", "compile", "kill", "resume"),
+)
 LEARNER_ADDRESSES = ("127.0.1.1", "127.0.1.8")
 
 

@@ -4,6 +4,7 @@ import contextlib
 import io
 import json
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -27,7 +28,7 @@ def test_the_printed_command_passes_on_a_cpu_and_leaves_nothing(tmp_path):
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     rows = [line.split()[1] for line in done.stdout.splitlines() if "| passed" in line]
-    assert rows == list(TRAINED_CASES)
+    assert rows == [case for case in TRAINED_CASES if case != "fp16"]
     assert list(tmp_path.iterdir()) == []
 
 
@@ -48,7 +49,9 @@ def prove(count, case, breakage=None):
     [
         (1, "bf16", 1),
         (1, "kill", 1),
-        (1, "ddp", 1),
+        (1, "fp16", 1),
+        (1, "muon", 1),
+        (1, "resume", 1),
         (1, "fsdp2", 1),
         (2, "ddp", 2),
         (4, "fsdp2", 2),
@@ -59,6 +62,11 @@ def test_it_passes_on_gpus(count, case, ranks, gpus):
     code, found = gpus.run(prove, count, case)
     assert (code, found["result"], found["ranks"]) == (0, "passed", ranks), found
     assert found["learners"]["peak_mib"] > 0 and found["plain"]["steps_per_s"] > 0
+
+
+def test_ddp_is_skipped_on_one_gpu(gpus):
+    code, found = gpus.run(prove, 1, "ddp")
+    assert (code, found["result"]) == (0, "skipped")
 
 
 def delay_the_second_learner():
@@ -89,9 +97,26 @@ def skip_the_second_rank():
     ModelValues._copy_in = lambda *arguments: None if dist.get_rank() else copy_in(*arguments)
 
 
+def run_out_of_memory():
+    fit = Worker._fit_as_learner
+
+    def fit_or_die(worker, *arguments):
+        if worker.learner:
+            os.kill(os.getpid(), signal.SIGKILL)
+        fit(worker, *arguments)
+
+    Worker._fit_as_learner = fit_or_die
+
+
+def break_the_plain_trainer():
+    Worker._inner = lambda _: "no such strategy"
+
+
 @pytest.mark.parametrize(
     ("count", "case", "breakage", "said"),
     [
+        (1, "float32", run_out_of_memory, "learner-1-rank-0 was killed"),
+        (1, "float32", break_the_plain_trainer, "the fault is this machine's"),
         (1, "float32", apply_no_merge, "merge"),
         (2, "ddp", skip_the_second_rank, "rank"),
         pytest.param(

@@ -20,17 +20,18 @@ import torch
 import torch._dynamo  # every optimizer imports it, which would take each fork some seconds
 import torch.distributed as dist
 
-from dd_lightning.commands.proof.training import Case, Record, batch_size_for
+from dd_lightning.commands.proof.training import LARGE_WIDTH, Case, Record, batch_size_for
 from dd_lightning.commands.proof.trial import Failed, Processes, run_case
-from dd_lightning.commands.proof.verdict import faults
+from dd_lightning.commands.proof.verdict import CRITERION, faults, share_learned
 from dd_lightning.gpus import about_unusable_gpus, usable_gpus
 from dd_lightning.version import __version__
 
-COLUMNS = {"steps_per_s": ".1f", "peak_mib": ".0f", "loss": ".3f"}
-HEADER = """Each figure is the learners', with the plain Trainer's in brackets.
+COLUMNS = {"steps_per_s": ".1f", "peak_mib": ".0f"}
+HEADER = f"""{CRITERION}
+The plain Trainer's figures are in brackets.
 
-| case     | ranks | result  | steps a second  | peak MiB        | loss            |
-|----------|-------|---------|-----------------|-----------------|-----------------|"""
+| case     | ranks | result  | fall of the loss | steps a second  | peak MiB        |
+|----------|-------|---------|------------------|-----------------|-----------------|"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +54,12 @@ class Result:
     reason: str = ""
     learners: dict[str, float] = field(default_factory=dict)
     plain: dict[str, float] = field(default_factory=dict)
+    share_learned: float | None = None
 
     def row(self) -> str:
         cells = [f"{self.case:<8}", f"{self.ranks:<5}", f"{self.result:<7}"]
+        learned = "" if self.share_learned is None else f"{self.share_learned:.1%}"
+        cells.append(f"{learned:<16}")
         for name, digits in COLUMNS.items():
             both = self.plain and f"{self.learners[name]:{digits}} ({self.plain[name]:{digits}})"
             cells.append(f"{both or '':<15}")
@@ -72,13 +76,16 @@ def prove(chosen: Sequence[str], timeout_s: float, as_json: bool) -> int:
     began_s = time.monotonic()
     folder = Path(tempfile.mkdtemp(prefix="dd-lightning-doctor-"))
     results = []
+    gpus: list[str] = []
     try:
         with Processes(folder / "machine", timeout_s) as processes:
             child = processes.start("the first look at this machine")
-            child.pipe.send((_examine,))
+            processes.call(child, _name_gpus)
+            gpus = processes.result(child)  # the header names them even if they fail
+            processes.call(child, _examine)
             machine: Machine = processes.result(child)
     except Failed as error:
-        machine = Machine([], _versions(), 0, [])
+        machine = Machine(gpus, _versions(), 0, [])
         results.append(Result("machine", 1, "failed", str(error)))
     say(", ".join(f"{name} {version}" for name, version in machine.versions.items()))
     say(f"{len(os.sched_getaffinity(0))} cores, {', '.join(machine.gpus) or 'no GPU'}")
@@ -116,7 +123,10 @@ def _try(case: Case, machine: Machine, folder: Path, timeout_s: float) -> Result
         return Result(case.name, case.ranks, "failed", str(error))
     fault = next(faults(case, records), "")
     figures = [_figures(records[fit]) for fit in ("default", "plain")]
-    return Result(case.name, case.ranks, "failed" if fault else "passed", fault, *figures)
+    result = "failed" if fault else "passed"
+    return Result(
+        case.name, case.ranks, result, fault, figures[0], figures[1], share_learned(records)
+    )
 
 
 def _figures(records: Sequence[Record]) -> dict[str, float]:
@@ -137,9 +147,13 @@ def _versions() -> dict[str, str]:
     }
 
 
-def _examine() -> Machine:
+def _name_gpus() -> list[str]:
     if problem := about_unusable_gpus():
         raise RuntimeError(problem)
+    return [torch.cuda.get_device_name(gpu) for gpu in range(usable_gpus())]
+
+
+def _examine() -> Machine:
     gpus = range(usable_gpus())
     versions = _versions()
     generation = min((torch.cuda.get_device_capability(gpu)[0] for gpu in gpus), default=None)
@@ -149,16 +163,21 @@ def _examine() -> Machine:
     no_group = "" if has_backend else "this build of torch has no collective operations here"
     no_bf16 = "this GPU has no bfloat16" if generation is not None and generation < 8 else ""
     ranks = 1 if len(gpus) == 1 else 2  # NCCL takes no GPU twice in one group
+    no_ddp = "DDP needs two GPUs" if ranks == 1 else no_group
     cases = [
         Case("float32"),
         Case("bf16", precision="bf16-mixed", skipped=no_bf16),
-        Case("ddp", "ddp", ranks, skipped=no_group),
+        Case("fp16", precision="16-mixed", skipped="" if gpus else "16-mixed needs a GPU"),
+        Case("muon", uses_muon=True),
+        Case("large", width=LARGE_WIDTH),
+        Case("ddp", "ddp", ranks, skipped=no_ddp),
         Case("fsdp2", "fsdp2", ranks, skipped=no_group),
         Case("compile", compiles=True, skipped=_why_no_compiler(generation)),
         Case("kill", kills=True),
+        Case("resume", kills=True, resumes=True),
     ]
     batch_size = batch_size_for(torch.device("cuda" if gpus else "cpu"))
-    return Machine([torch.cuda.get_device_name(gpu) for gpu in gpus], versions, batch_size, cases)
+    return Machine(_name_gpus(), versions, batch_size, cases)
 
 
 def _why_no_compiler(generation: int | None) -> str:

@@ -11,8 +11,9 @@ import os
 import resource
 import signal
 import statistics
+import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
@@ -21,19 +22,27 @@ from typing import Any
 import lightning.pytorch as pl
 import torch
 from lightning.fabric.plugins.environments import LightningEnvironment
+from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 
+from dd_lightning.algorithm import MuonWithAdamW
 from dd_lightning.learner import DecoupledDiLoCoStrategy
 from dd_lightning.learner.shards import local_part
 
 WORDS = 64
 WIDTH = 128
+LARGE_WIDTH = 256  # its matrices are so large that the codecs are compiled for them
 STEPS = 96
 EXACT_EVERY = 2  # steps between the merges of the exact fit
 EXACT_MERGES = 3
+SAVED_AT = 20
 KILLED_AT = 24
+CHECKPOINT = "learner-1.ckpt"
+# Of the gradient scaler. The first makes it skip some steps, and the second none.
+OVERFLOWING_SCALE = 2.0**24
+SAFE_SCALE = 2.0**8
 RETURNED = "returned"  # a file that the killed learner makes when it trains again
 LEAST_STEP_S = {"cpu": 0.01, "cuda": 0.025}  # so that the syncer has the time for its merges
 MOST_BATCH = 2**19
@@ -50,6 +59,9 @@ class Case:
     compiles: bool = False
     kills: bool = False
     skipped: str = ""
+    resumes: bool = False  # the killed learner has a checkpoint
+    uses_muon: bool = False
+    width: int = WIDTH
 
 
 @dataclass(slots=True)
@@ -59,19 +71,23 @@ class Record:
     Attributes:
         losses: on all words, before the first step and after the last one.
         merges: this rank's weights just before and just after each merge of the exact fit.
+        first_step: the Trainer's `global_step` when the fit began.
+        has_compiled_codecs: whether the process has loaded their compiler.
     """
 
     steps_per_s: float = 0.0
     peak_bytes: int = 0
     losses: list[float] = field(default_factory=list)
     merges: list[tuple[Any, Any]] = field(default_factory=list)
+    first_step: int = 0
+    has_compiled_codecs: bool = False
 
 
 class Block(nn.Sequential):
-    def __init__(self) -> None:
-        hidden = 4 * WIDTH
+    def __init__(self, width: int) -> None:
+        hidden = 4 * width
         super().__init__(
-            nn.LayerNorm(WIDTH), nn.Linear(WIDTH, hidden), nn.GELU(), nn.Linear(hidden, WIDTH)
+            nn.LayerNorm(width), nn.Linear(width, hidden), nn.GELU(), nn.Linear(hidden, width)
         )
 
     def forward(self, input: Tensor) -> Tensor:
@@ -81,8 +97,9 @@ class Block(nn.Sequential):
 class NextWord(pl.LightningModule):
     def __init__(self, case: Case) -> None:
         super().__init__()
+        width = case.width
         self.net = nn.Sequential(
-            nn.Embedding(WORDS, WIDTH), Block(), Block(), nn.Linear(WIDTH, WORDS)
+            nn.Embedding(WORDS, width), Block(width), Block(width), nn.Linear(width, WORDS)
         )
         self._case = case
 
@@ -99,13 +116,25 @@ class NextWord(pl.LightningModule):
         return nn.functional.cross_entropy(self.net(words), (5 * words + 1) % WORDS)
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(self.parameters(), lr=1e-3)
+        if not self._case.uses_muon:
+            return torch.optim.AdamW(self.parameters(), lr=1e-3)
+        matrices = {weight for weight in self.net[1:-1].parameters() if weight.ndim == 2}
+        return MuonWithAdamW(
+            [weight for weight in self.parameters() if weight in matrices],
+            [weight for weight in self.parameters() if weight not in matrices],
+            lr=1e-3,
+            adamw_lr=1e-3,
+        )
+
+
+def _clock_of(device: torch.device) -> Callable[[], float]:
+    return time.thread_time if device.type == "cpu" else time.perf_counter
 
 
 def batch_size_for(device: torch.device) -> int:
     """Return a batch size at which a step takes a measurable time on this device."""
     module = NextWord(Case("")).to(device)
-    clock = time.thread_time if device.type == "cpu" else time.perf_counter
+    clock = _clock_of(device)
 
     def seconds(size: int) -> float:
         began = clock()
@@ -121,7 +150,11 @@ def batch_size_for(device: torch.device) -> int:
 
 
 class Measure(pl.Callback):
-    """Records the loss on all words, the median step rate and the peak memory."""
+    """Records the loss on all words, the median step rate and the peak memory.
+
+    On a CPU only the training thread's own time counts. The syncer shares the cores with the
+    learners and not with the plain Trainers, and would have a machine of its own in a real run.
+    """
 
     def __init__(self, record: Record) -> None:
         self._record = record
@@ -129,12 +162,13 @@ class Measure(pl.Callback):
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, *_: Any, **__: Any) -> None:
         if not self._ends:
+            self._record.first_step = trainer.global_step
             self._score(pl_module)
             if pl_module.device.type == "cuda":
                 torch.cuda.reset_peak_memory_stats()
 
-    def on_train_batch_end(self, *_: Any, **__: Any) -> None:
-        self._ends.append(time.perf_counter())
+    def on_train_batch_end(self, trainer: Any, pl_module: Any, *_: Any, **__: Any) -> None:
+        self._ends.append(_clock_of(pl_module.device)())
 
     def on_train_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         # A window holds several merges. The median leaves out a compilation and the last upload.
@@ -226,6 +260,8 @@ class Worker:
         def around_the_kill(trainer: pl.Trainer, *_: Any) -> None:
             if has_returned:
                 Path(RETURNED).touch()
+            elif trainer.global_step == SAVED_AT and self.learner == 1 and self.case.resumes:
+                trainer.save_checkpoint(CHECKPOINT)
             elif trainer.global_step >= KILLED_AT and self.learner == 1:
                 os.kill(os.getpid(), signal.SIGKILL)
             elif trainer.global_step >= KILLED_AT + 8:  # so short a run would be over in a moment
@@ -235,7 +271,9 @@ class Worker:
 
         if self.case.kills:
             callbacks.append(pl.callbacks.LambdaCallback(on_train_batch_end=around_the_kill))
-        self._fit_as_learner(syncer, STEPS, callbacks)
+        checkpoint = CHECKPOINT if has_returned and self.case.resumes else None
+        self._fit_as_learner(syncer, STEPS, callbacks, checkpoint)
+        record.has_compiled_codecs = "numba" in sys.modules
         return record
 
     def exact(self, syncer: str) -> Record:
@@ -245,25 +283,40 @@ class Worker:
         self._fit_as_learner(syncer, EXACT_EVERY * EXACT_MERGES + 1, callbacks)
         return record
 
-    def _fit_as_learner(self, syncer: str, steps: int, callbacks: list[pl.Callback]) -> None:
+    def _fit_as_learner(
+        self, syncer: str, steps: int, callbacks: list[pl.Callback], checkpoint: str | None = None
+    ) -> None:
         make_strategy: Any = DecoupledDiLoCoStrategy  # its class is completed at run time
         strategy = make_strategy(syncer, self.learner, self._inner(), data="none")
-        self._fit(strategy, steps, range(self.learner, WORDS, 2), callbacks)
+        self._fit(strategy, steps, range(self.learner, WORDS, 2), callbacks, checkpoint)
 
     def _inner(self) -> Any:
         if self.case.inner == "fsdp2":
             return ModelParallelStrategy(self.case.ranks, 1)
         return DDPStrategy() if self.case.inner == "ddp" else "auto"
 
-    def _fit(self, strategy: Any, steps: int, words: range, callbacks: list[pl.Callback]) -> None:
+    def _precision(self, may_skip_steps: bool) -> dict[str, Any]:
+        """Return the Trainer's `precision` and `plugins`."""
+        if self.case.precision != "16-mixed":
+            return {"precision": self.case.precision, "plugins": [LightningEnvironment()]}
+        scaler = torch.amp.GradScaler("cuda", OVERFLOWING_SCALE if may_skip_steps else SAFE_SCALE)
+        return {"plugins": [LightningEnvironment(), MixedPrecision("16-mixed", "cuda", scaler)]}
+
+    def _fit(
+        self,
+        strategy: Any,
+        steps: int,
+        words: range,
+        callbacks: list[pl.Callback],
+        checkpoint: str | None = None,
+    ) -> None:
         gc.collect()  # the fit before must not count for this one's memory
         torch.manual_seed(0)
         trainer = pl.Trainer(
             strategy=strategy,
             accelerator="cuda" if self.gpus else "cpu",
             devices=self.gpus or self.case.ranks,
-            precision=self.case.precision,
-            plugins=[LightningEnvironment()],
+            **self._precision(may_skip_steps=steps == STEPS),  # the exact fit counts its steps
             max_steps=steps,
             callbacks=callbacks,
             logger=False,
@@ -271,9 +324,11 @@ class Worker:
             enable_progress_bar=False,
             enable_model_summary=False,
         )
-        trainer.fit(NextWord(self.case), self._batches(torch.tensor(words)))
+        trainer.fit(NextWord(self.case), self._batches(torch.tensor(words)), ckpt_path=checkpoint)
 
     def _batches(self, words: Tensor) -> Iterator[Tensor]:
         generator = torch.Generator().manual_seed(2 * self.rank + self.learner)
+        # A wider model gets a smaller batch, so that its step takes no more time or memory.
+        size = max(WORDS, self.batch_size * WIDTH**2 // self.case.width**2)
         while True:
-            yield words[torch.randint(len(words), (self.batch_size,), generator=generator)]
+            yield words[torch.randint(len(words), (size,), generator=generator)]

@@ -20,7 +20,8 @@ from typing import Any, Self
 
 import torch
 
-from dd_lightning.commands.proof.training import EXACT_EVERY, Case, Record, Worker
+from dd_lightning.commands.proof.training import EXACT_EVERY, WIDTH, Case, Record, Worker
+from dd_lightning.commands.proof.verdict import MACHINES_FAULT
 from dd_lightning.syncer.command import main as run_syncer
 from dd_lightning.transport import free_pair
 
@@ -57,6 +58,7 @@ class Processes:
         self._timeout_s = timeout_s
         self._deadline = time.monotonic() + timeout_s
         self._children: list[Child] = []
+        self.doomed: Child | None = None  # the one that is to kill itself
 
     def __enter__(self) -> Self:
         return self
@@ -79,6 +81,14 @@ class Processes:
         self._children.append(Child(process, ours, log))
         return self._children[-1]
 
+    def call(self, child: Child, *call: Any) -> None:
+        """Have the child call a function with arguments. Raises Failed."""
+        try:
+            child.pipe.send(call)
+        except OSError:
+            child.process.join(5)
+            raise _crash_of(child) from None
+
     def result(self, child: Child) -> Any:
         """Return the child's next answer. Raises Failed."""
         self.wait(child.pipe.poll, child)
@@ -92,23 +102,29 @@ class Processes:
         """Return the first true value of `condition`. Raises Failed if a process crashes."""
         while not (found := condition()):
             for other in self._children:
-                if other.process.exitcode not in (None, -signal.SIGKILL):
+                code = other.process.exitcode
+                is_planned = other is self.doomed and code == -signal.SIGKILL
+                if code is not None and not is_planned:
                     raise _crash_of(other)
             if time.monotonic() > self._deadline:
                 raise Failed(f"{child.process.name} took over {self._timeout_s:g} s (--timeout)")
             time.sleep(POLL_S)
         return found
 
-    def start_syncer(self, name: str) -> str:
+    def start_syncer(self, name: str, case: Case) -> str:
         """Start the syncer of that fit, and return its address."""
         words = ["--listen", "tcp://127.0.0.1:0", "--run-dir", name, "learners=2", *SYNCERS[name]]
+        if case.width > WIDTH and name == "default":  # more fragments would cut its matrices
+            words.append("algorithm.fragments=2")
         syncer = self.start(f"syncer-{name}")
-        syncer.pipe.send((run_syncer, [*words, "algorithm.min_learners=2", "merge_threads=1"]))
+        self.call(syncer, run_syncer, [*words, "algorithm.min_learners=2", "merge_threads=1"])
         listening = re.compile(r'"listening": ?"(.+?)"')
         return str(self.wait(lambda: listening.search(syncer.log.read_text()), syncer)[1])
 
 
 def _crash_of(child: Child) -> Failed:
+    if child.process.exitcode == -signal.SIGKILL:
+        return Failed(f"{child.process.name} was killed, as the kernel does when memory runs out")
     lines = child.log.read_text(errors="replace").strip().splitlines() or [""]
     errors = [line for line in lines if re.match(r"[\w.]*(Error|Exception)\b", line)]
     return Failed(
@@ -149,19 +165,30 @@ def run_case(
             ranks.append((Worker(case, learner, rank, devices, batch_size), child))
     records = {}
     for fit in ("plain", "exact", "default"):
-        syncer = [processes.start_syncer(fit)] if fit in SYNCERS else []
-        for worker, child in ranks:
-            child.pipe.send((getattr(worker, fit), *syncer))
-        if fit == "default" and case.kills:
-            ranks[-1] = _restart(*ranks[-1], syncer[0], processes)
-        records[fit] = [processes.result(child) for _, child in ranks]
+        try:
+            records[fit] = _run_fit(fit, case, ranks, processes)
+        except Failed as error:
+            where = MACHINES_FAULT if fit == "plain" else f"in the {fit} fit"
+            raise Failed(f"{where}: {error}") from error
     return records
+
+
+def _run_fit(
+    fit: str, case: Case, ranks: list[tuple[Worker, Child]], processes: Processes
+) -> list[Record]:
+    syncer = [processes.start_syncer(fit, case)] if fit in SYNCERS else []
+    for worker, child in ranks:
+        processes.call(child, getattr(worker, fit), *syncer)
+    if fit == "default" and case.kills:
+        ranks[-1] = _restart(*ranks[-1], syncer[0], processes)
+    return [processes.result(child) for _, child in ranks]
 
 
 def _restart(
     worker: Worker, child: Child, syncer: str, processes: Processes
 ) -> tuple[Worker, Child]:
+    processes.doomed = child
     processes.wait(lambda: child.process.exitcode == -signal.SIGKILL, child)
     again = processes.start(f"{child.process.name}-again")
-    again.pipe.send((worker.default, syncer, True))
+    processes.call(again, worker.default, syncer, True)
     return worker, again

@@ -2,21 +2,34 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
-from dd_lightning.commands.proof.training import EXACT_MERGES, Case, Record
+from dd_lightning.commands.proof.training import EXACT_MERGES, SAVED_AT, WIDTH, Case, Record
 
 TOLERANCE = 1e-5  # above float32's rounding, and a hundredth of what one step moves a weight
 LEAST_GAIN = 0.8  # of the plain Trainer's; half of the words give at most 0.5
+MACHINES_FAULT = "the fault is this machine's, since plain Lightning fails too"
+CRITERION = (
+    f"A case passes if every merge is exact to {TOLERANCE:g}, and each learner's loss falls by at "
+    f"least {LEAST_GAIN:.0%} of the plain Trainer's fall. Speed and memory are not judged."
+)
+
+
+def share_learned(records: Mapping[str, Sequence[Record]]) -> float:
+    """Return the smallest fall of a learner's loss, as a share of the plain Trainer's fall."""
+    untrained, plain = records["plain"][0].losses
+    highest = np.max([record.losses[-1] for record in records["default"]])  # NaN, if there is one
+    return float((untrained - highest) / (untrained - plain)) if plain < untrained else math.nan
 
 
 def faults(case: Case, records: Mapping[str, Sequence[Record]]) -> Iterator[str]:
     """Yield a sentence for each thing that is wrong. A NaN fails every comparison here."""
     untrained, plain = records["plain"][0].losses
     if not plain < 0.5 * untrained:
-        yield f"the plain Trainer does not learn: its loss went from {untrained:.2f} to {plain:.2f}"
+        yield f"{MACHINES_FAULT}: its loss went from {untrained:.2f} to {plain:.2f}"
     exact = records["exact"]
     for rank in range(case.ranks):
         for number in range(EXACT_MERGES):
@@ -35,3 +48,7 @@ def faults(case: Case, records: Mapping[str, Sequence[Record]]) -> Iterator[str]
             yield f"learner {index // case.ranks} ends at loss {loss:.2f}, not near {plain:.2f}"
     if case.kills and not records["default"][-1].losses[0] < 0.99 * untrained:
         yield "the killed learner has come back without the run's weights"
+    if case.resumes and records["default"][-1].first_step != SAVED_AT:
+        yield "the killed learner has come back without its checkpoint"
+    if case.width > WIDTH and not records["default"][0].has_compiled_codecs:
+        yield "the compiled codecs were not used"
