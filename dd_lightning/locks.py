@@ -4,20 +4,37 @@ The package `filelock` does not do this job. Its `FileLock` has no shared mode, 
 that it locks, while ours hold a sweep's job or a folder's writers. Its reader-writer locks do not
 use `flock`, so they would not exclude a process of an earlier release.
 
-NFS gives an exclusive lock only on a file that is open for writing. Every function raises OSError
-on a file system without locks.
+NFS gives an exclusive lock only on a file that is open for writing. On a file system without locks
+every lock is granted, and the process warns once. `are_supported` tells a caller that needs more.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
+import functools
 import itertools
+import logging
 import time
+from collections.abc import Callable
 from typing import IO, Any
 
 File = IO[Any] | int  # an open file, or its descriptor
 POLL_S = 0.1
+ENOTSUPP = 524  # the kernel's own number, which Cray's DVS passes on
+UNSUPPORTED = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, ENOTSUPP)
+log = logging.getLogger(__name__)
+
+
+def are_supported(file: File) -> bool:
+    """Return whether the file system has locks. The caller must hold none on this file."""
+    try:
+        is_supported = _flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    unlock(file)
+    return is_supported
 
 
 def try_lock(
@@ -27,7 +44,7 @@ def try_lock(
     deadline = time.monotonic() + timeout_s
     while True:
         with contextlib.suppress(BlockingIOError):
-            fcntl.flock(file, _mode(shared) | fcntl.LOCK_NB)
+            _flock(file, _mode(shared) | fcntl.LOCK_NB)
             return True
         if time.monotonic() >= deadline:
             return False
@@ -36,12 +53,12 @@ def try_lock(
 
 def lock(file: File, *, shared: bool = False) -> None:
     """Take the lock, waiting for as long as a living process holds it."""
-    fcntl.flock(file, _mode(shared))
+    _flock(file, _mode(shared))
 
 
 def unlock(file: File) -> None:
     """Release the lock. Closing the file is not enough while a forked process has it open."""
-    fcntl.flock(file, fcntl.LOCK_UN)
+    _flock(file, fcntl.LOCK_UN)
 
 
 def could_lock(file: File, timeout_s: float = 0.0, *, shared: bool = False) -> bool:
@@ -55,9 +72,34 @@ def lock_free_byte(file: File) -> int:
     """Lock the first byte that no other process has locked, and return its offset."""
     for offset in itertools.count():
         with contextlib.suppress(BlockingIOError):
-            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
+            _call(fcntl.lockf, file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
             return offset
     raise AssertionError("offsets do not end")
+
+
+def _flock(file: File, operation: int) -> bool:
+    return _call(fcntl.flock, file, operation)
+
+
+def _call(function: Callable[..., object], *arguments: object) -> bool:
+    """Call a function that locks. Return False if the file system has no locks."""
+    try:
+        function(*arguments)
+    except OSError as error:
+        if error.errno not in UNSUPPORTED:
+            raise
+        _warn_without_locks()
+        return False
+    return True
+
+
+@functools.cache  # once
+def _warn_without_locks() -> None:
+    log.warning(
+        "This file system has no locks (flock). So a second syncer in a run's folder is not "
+        "refused, and ends the first; parallel jobs of a sweep may share a folder or a GPU; and "
+        "learners may prepare their data at the same time."
+    )
 
 
 def _mode(shared: bool) -> int:

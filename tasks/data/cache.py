@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from dd_lightning.locks import try_lock
+from dd_lightning.locks import are_supported, try_lock
 
 from .progress import ProgressLog
 from .shards import MANIFEST
@@ -38,28 +38,39 @@ def build_once(
     if (folder / MANIFEST).is_file():
         return folder
     folder.parent.mkdir(parents=True, exist_ok=True)
-    with locked(folder.parent / f".{folder.name}.lock", timeout_s):
+    with locked(folder.parent / f".{folder.name}.lock", timeout_s) as is_alone:
         if (folder / MANIFEST).is_file():
             return folder
-        for left in folder.parent.iterdir():  # under the lock nobody else builds this one
+        for left in folder.parent.iterdir() if is_alone else ():
             if left.name.startswith(f".{folder.name}.") and left.is_dir():
                 shutil.rmtree(left, ignore_errors=True)
         started = time.monotonic()
         partial = Path(tempfile.mkdtemp(prefix=f".{folder.name}.", dir=folder.parent))
         try:
             build(partial)
-            shutil.rmtree(folder, ignore_errors=True)  # without a manifest: not a data set
             partial.chmod(0o755)  # mkdtemp made it private; other users may share the cache
-            partial.rename(folder)
+            _put_in_place(partial, folder)
         finally:
             shutil.rmtree(partial, ignore_errors=True)  # nothing left there after the rename
         log.debug("prepared %s in %.1f s", folder, time.monotonic() - started)
     return folder
 
 
+def _put_in_place(partial: Path, folder: Path) -> None:
+    """Give a finished build its name, unless another process without a lock has been faster."""
+    try:
+        partial.rename(folder)
+    except OSError:
+        if not (folder / MANIFEST).is_file():  # then it is no data set
+            shutil.rmtree(folder, ignore_errors=True)
+            partial.rename(folder)
+
+
 @contextmanager
-def locked(path: Path, timeout_s: float) -> Iterator[None]:
+def locked(path: Path, timeout_s: float) -> Iterator[bool]:
     """Hold an advisory lock that the kernel drops when its process dies.
+
+    Yields False on a file system without locks.
 
     Raises:
         TimeoutError: the process that holds it has stalled for `timeout_s`.
@@ -73,9 +84,10 @@ def locked(path: Path, timeout_s: float) -> Iterator[None]:
 
     heart = threading.Thread(target=beat, name="lock", daemon=True)
     try:
+        has_locks = are_supported(descriptor)
         _acquire(descriptor, path, timeout_s)
         heart.start()
-        yield
+        yield has_locks
     finally:
         released.set()
         if heart.is_alive():

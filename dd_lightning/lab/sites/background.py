@@ -8,6 +8,7 @@ import select
 import shlex
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,21 +17,28 @@ from dd_lightning.errors import ExitCode, OutageError
 from dd_lightning.lab.launch.jobs.logs import failure_reason
 from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.sites.runner import LEAVE_S, POLL_S, STOP, SiteRunner
-from dd_lightning.locks import try_lock
+from dd_lightning.locks import are_supported, try_lock
 from dd_lightning.scheduler import RETURNS
 
 LOCK = "join.lock"  # held while the site runs; afterwards it has the exit code
 LOG = "join.log"
 ATTACHED = "runs in the background"
 LOCK_S = 1.0  # `is_running` holds the lock for a moment
+PULSE = "join.pulse"  # on a file system without locks, it keeps changing while the site runs
+PULSE_S = 0.5
+SILENT_S = 10.0  # after which a pulse is that of a killed `join`
 
 
 @contextlib.contextmanager
 def only_join(folder: Path) -> Iterator[None]:
     """Hold the folder's lock. Raises OutageError if another `join` holds it."""
-    with open(folder / LOCK, "a") as lock:
-        if not try_lock(lock, LOCK_S):
+    with open(folder / LOCK, "a+") as lock, contextlib.ExitStack() as stack:
+        has_locks = are_supported(lock)
+        is_free = try_lock(lock, LOCK_S) if has_locks else not _has_pulse(folder)
+        if not is_free:
             raise OutageError(f"it runs already, in {folder}; `join FILE --stop` ends that.")
+        if not has_locks:
+            stack.enter_context(_pulsing(folder))
         lock.truncate(0)
         (folder / STOP).unlink(missing_ok=True)
         try:
@@ -44,7 +52,42 @@ def is_running(folder: Path) -> bool:
     if not (folder / LOCK).exists():
         return False
     with open(folder / LOCK) as lock:
-        return not try_lock(lock, shared=True)
+        return not try_lock(lock, shared=True) if are_supported(lock) else _has_pulse(folder)
+
+
+@contextlib.contextmanager
+def _pulsing(folder: Path) -> Iterator[None]:
+    ended = threading.Event()
+
+    def beat() -> None:
+        with contextlib.suppress(OSError):  # a full disk ends no site
+            (folder / PULSE).write_text(str(time.time_ns()))
+
+    def keep_beating() -> None:
+        while not ended.wait(PULSE_S):
+            beat()
+
+    beat()
+    thread = threading.Thread(target=keep_beating, name="pulse", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+        (folder / PULSE).unlink(missing_ok=True)
+
+
+def _has_pulse(folder: Path) -> bool:
+    """Wait for the pulse to change. Its time says nothing, since it may be another machine's."""
+    deadline = time.monotonic() + SILENT_S
+    with contextlib.suppress(FileNotFoundError):
+        first = (folder / PULSE).read_text()
+        while time.monotonic() < deadline:
+            if (folder / PULSE).read_text() != first:
+                return True
+            time.sleep(POLL_S)
+    return False
 
 
 def attach(runner: SiteRunner, interrupt: Interrupt) -> int:

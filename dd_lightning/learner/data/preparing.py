@@ -29,7 +29,7 @@ from dd_lightning.learner.data.randomness import is_same_state
 from dd_lightning.learner.guesses.code import names_used
 from dd_lightning.learner.guesses.prepare_inputs import inputs_digest
 from dd_lightning.lightnings import PACKAGES
-from dd_lightning.locks import could_lock, lock, try_lock, unlock
+from dd_lightning.locks import are_supported, could_lock, lock, try_lock, unlock
 from dd_lightning.scheduler import RUN_CONFIG
 
 log = logging.getLogger(__name__)
@@ -258,6 +258,7 @@ def _turn(folder: Path, name: str) -> Iterator[bool]:
         has_locks = True
         try:
             file = stack.enter_context(_open(folder, name))
+            has_locks = are_supported(file)
             if not try_lock(file):
                 tell(f"waiting for another process that prepares data in {Path.cwd()}")
                 lock(file)
