@@ -104,11 +104,10 @@ constraints:
 
 # The quick tests of the library and the tasks at the lowest versions that they allow.
 FLOORS ?= build/floors
-LOWEST := torch==2.9.0 torchvision==0.24.0 lightning==2.5.5 pytorch-lightning==2.5.5 \
-	webdataset==0.2.86
+LOWEST = $$($(FLOORS)/bin/python scripts/lowest_versions.py)
 LIBRARY := tests/conformance tests/algorithm tests/learner tests/syncer \
 	--ignore tests/learner/state/test_state_libraries.py \
-	$(foreach name,algorithm inner learner loop own readme sharding strategy syncer trainer, \
+	$(foreach name,algorithm inner learner loop own readme report sharding strategy syncer trainer, \
 	$(wildcard tests/unit/test_$(name)*.py tests/integration/test_$(name)*.py))
 TASKS := $(wildcard tests/tasks tests/gpu/test_older_and_newer_torch.py) \
 	$(foreach name,text vision, \
@@ -116,7 +115,7 @@ TASKS := $(wildcard tests/tasks tests/gpu/test_older_and_newer_torch.py) \
 NEEDS_DATASETS := tests/learner/data/test_splits.py::test_only_another_split_leaks
 # tests of what came with Lightning 2.6: WeightAveraging, and `weights_only`
 NEWER := weight_averaging or averaged_end or no_plain_values
-FLOORS_INSTALL := $(FLOORS)/bin/python -m pip install --quiet --no-compile $(LOWEST)
+FLOORS_INSTALL = $(FLOORS)/bin/python -m pip install --quiet --no-compile $(LOWEST)
 FLOORS_PYTEST := OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest \
 	--hypothesis-profile=quick -m "not slow" -k "not ($(NEWER))"
 
