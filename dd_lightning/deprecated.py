@@ -200,7 +200,7 @@ def table(profile: Any) -> list[dict[str, str]]:
     for region in dict.fromkeys(profile.learner_regions if profile.needs_proxy else ()):
         link = profile.link(region)
         row = {"region": region, "syncer_region": profile.syncer_region}
-        for name in (one for one in link.__struct_fields__ if one != "scale"):
+        for name in (one for one in link.__struct_fields__ if one not in ("scale", "connections")):
             value = getattr(link, name)
             text = f"{value:g}" if isinstance(value, float) else str(value)
             row[name] = text + "*" * (name in profile.assumed)

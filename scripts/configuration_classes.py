@@ -34,10 +34,11 @@ OF_ARGUMENTS = {  # a module's arguments that are mappings
 }
 NOT_FOR_USERS = {
     *("algorithm", "timeouts"),  # groups, with sections of their own
-    *("data_slot", "num_data_slots", "proxied", "undecided", "scale"),  # we set
+    *("data_slot", "num_data_slots", "proxied", "undecided", "scale", "connections"),  # we set
     *("free_cores", "stands_for", "share"),  # we set
     "max_message_mib",  # deprecated
 }
+IN_EFFECT = {"network.links.PAIR.tcp": "bbr"}  # the class keeps the default of stored profiles
 UNUSED = {  # what a shared class takes, and this task does not use or sets itself
     "task/clip": ("task.data.text",),
     "task/vlm": ("task.data.zero_shot",),
@@ -66,7 +67,8 @@ def keys_behind(file: str, given: Mapping[str, str]) -> list[Key]:
     keys: dict[str, Key] = {}
     for prefix, path in classes:
         for key in keys_of_class(path):
-            keys.setdefault(prefix + key.name, Key(prefix + key.name, key.default, key.meaning))
+            name = prefix + key.name
+            keys.setdefault(name, Key(name, IN_EFFECT.get(name, key.default), key.meaning))
     return [key for name, key in keys.items() if not name.startswith(UNUSED.get(file, ()))]
 
 

@@ -4,7 +4,7 @@ regions: [aws_us_east, aws_eu_west, gcp_us_central]
 syncer_region: gcp_us_central
 learner_regions: null
 links:   # up is from the first to the second
-  default: {jitter_ms: 1, loss: 0, tcp: cubic, window_mib: 24}
+  default: {jitter_ms: 1, loss: 0, tcp: bbr, window_mib: 24}
   aws_us_east-gcp_us_central: {rtt_ms: 28.5, up_mbit_s: 7908, down_mbit_s: 2720}
   gcp_us_central-aws_eu_west: {rtt_ms: 105, up_mbit_s: 679, down_mbit_s: 2202}
   aws_us_east-aws_eu_west: {rtt_ms: 66, mbit_s: 1050}

@@ -1,5 +1,5 @@
-# three_continents with 1 % loss; with cubic that leaves 1-2 Mbit/s a connection, with bbr much more
-# (network.links.default.tcp=bbr).
+# three_continents with 1 % loss. BBR hardly minds; with network.links.default.tcp=cubic, that leaves
+# 1-2 Mbit/s a connection.
 defaults:
   - three_continents
   - _self_

@@ -4,7 +4,7 @@ name: eight_regions
 regions: [us_east, us_east2, us_west, eu_west, eu_central, ap_northeast, ap_southeast, ap_sydney]
 syncer_region: us_east
 links:
-  default: {jitter_ms: 1, loss: 0, tcp: cubic, window_mib: 24}
+  default: {jitter_ms: 1, loss: 0, tcp: bbr, window_mib: 24}
   us_east-us_east2: {rtt_ms: 11, mbit_s: 1120}
   us_east-us_west: {rtt_ms: 67, mbit_s: 790}
   us_east-eu_west: {rtt_ms: 67, mbit_s: 1050}

@@ -4,7 +4,7 @@ regions: [us_west, ap_northeast, us_east]
 syncer_region: us_west
 learner_regions: null
 links:
-  default: {jitter_ms: 1, loss: 0, tcp: cubic, window_mib: 24}
+  default: {jitter_ms: 1, loss: 0, tcp: bbr, window_mib: 24}
   us_west-ap_northeast: {rtt_ms: 96, mbit_s: 523}
   us_east-ap_northeast: {rtt_ms: 143, mbit_s: 524}
   us_east-us_west: {rtt_ms: 67, mbit_s: 790}

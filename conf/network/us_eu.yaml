@@ -4,7 +4,7 @@ regions: [us_east, eu_west, eu_central]  # where learners and syncer may be
 syncer_region: us_east  # where the syncer is
 learner_regions: null  # a region for each learner; null: the regions in turn
 links:
-  default: {jitter_ms: 1, loss: 0, tcp: cubic, window_mib: 24}
+  default: {jitter_ms: 1, loss: 0, tcp: bbr, window_mib: 24}
   us_east-eu_west: {rtt_ms: 66, mbit_s: 1050}       # one stream: 1056-1063
   us_east-eu_central: {rtt_ms: 89, mbit_s: 750}     # 754-760
   eu_west-eu_central: {rtt_ms: 23.6, mbit_s: 2850}  # 2849-2874

@@ -80,7 +80,9 @@ class Syncer:
                     self.uploads += 1
 
 
-def own_bit_s(link: Link, advertise: str = "") -> tuple[float, float]:
+def own_bit_s(
+    link: Link, advertise: str = "", least_uploads: int = 1, warm_s: float = WARM_S
+) -> tuple[float, float]:
     """What payloads carry, one after the other; and the longest time without a report."""
     with ExitStack() as close:
         with inside(link.names[1]):
@@ -100,7 +102,7 @@ def own_bit_s(link: Link, advertise: str = "") -> tuple[float, float]:
             )
         close.callback(learner.close)
         payload = contribution(data := memoryview(bytes(PAYLOAD_BYTES)))
-        began_s, report_s, before = time.monotonic() + WARM_S, 0.0, 0
+        began_s, report_s, before = time.monotonic() + warm_s, 0.0, 0
         is_admitted = False
         while (now := time.monotonic()) < began_s + MEASURED_S:
             if now >= report_s:
@@ -116,7 +118,7 @@ def own_bit_s(link: Link, advertise: str = "") -> tuple[float, float]:
         carried = channel.wire_bytes(learner.session)[0] - before
         syncer.stops = True
         polling.result()
-    assert syncer.uploads >= 1
+    assert syncer.uploads >= least_uploads
     gaps = [later - one for one, later in itertools.pairwise([*syncer.reports_s, now])]
     return 8 * carried / MEASURED_S, max(gaps)
 

@@ -86,9 +86,9 @@ def _link(network: WanProfile, *ends: tuple[str | None, float | None]) -> Link |
     stated = (own if region else own or ASSUMED.up_mbit_s for region, own in ends)
     most = min(one for one in stated if one)
     if a is None or b is None:
-        return replace(ASSUMED, up_mbit_s=most, down_mbit_s=most)
+        return replace(network.unnamed(ASSUMED), up_mbit_s=most, down_mbit_s=most)
     if a == b:
-        link = network.links.get((a, a), SAME_REGION)
+        link = network.links.get((a, a), network.unnamed(SAME_REGION))
     elif (a, b) in network.links or (b, a) in network.links:
         link = network.links.get((a, b)) or network.links[b, a].reversed()
     else:

@@ -100,6 +100,7 @@ class Flow:
         """Take in at most `room()` bytes, or a close (no bytes). A range stands for so many bytes
         whose content does not matter, and takes no memory."""
         assert len(data) <= self.room(), (len(data), self.room())
+        self.path.expect(len(data))
         self._held += len(data)
         self._waiting.append((now, data if isinstance(data, range) else memoryview(data)))
 

@@ -1,16 +1,16 @@
 """How long bytes take on a link of a profile.
 
-A `LinkPath` is one direction of one TCP connection: `send` returns when a chunk arrives that is
-handed over now. Nothing here has a clock, so the proxy passes real time and the simulator virtual
-time. Not a packet simulator: a path is a sliding TCP window, then a pipe that all connections of a
-region share, then a delay.
+A `LinkPath` is one direction of one TCP connection, or of all that share a large payload: `send`
+returns when a chunk arrives that is handed over now. Nothing here has a clock, so the proxy passes
+real time and the simulator virtual time. Not a packet simulator: a path is a sliding TCP window,
+then a pipe that all connections of a region share, then a delay.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from math import log, log1p, sqrt
+from math import ceil, log, log1p, sqrt
 from random import Random
 from typing import Any, Literal
 
@@ -30,12 +30,14 @@ Direction = Literal["up", "down"]
 BITS_PER_BYTE = 8 * 1500 / SEGMENT_BYTES  # on the wire, per byte of payload: headers included
 LOSS_BASED = ("reno", "cubic")
 MATHIS_C = sqrt(3 / 2)  # Mathis et al. 1997
+CUBIC_C = 1.054  # of its mean window on a long path, where it outgrows Reno (RFC 8312, 5.1)
 RTO_MIN_S = 0.2  # Linux: a retransmission timeout is the round trip and at least this
 OUTAGE_RTO_S = 0.3  # first timeout seen in an outage; each further one waits twice as long
 SYN_RTO_S = 1.0  # the same for a new connection, which is tried again after 1, 3, 7, … s
 MAX_CUTS = 1000  # outages that one chunk may run into before the profile is called unusable
 IN_STEP_CUTS = 8  # after so many, timeouts that keep step with the outages are broken up
 NEVER = float("-inf")
+PIECE_BYTES = MIB  # into which the transport cuts a payload; this module loads no sockets
 
 # What a network that shapes nothing becomes where its links shall fail on command.
 UNSHAPED = Link(rtt_ms=0.0, up_mbit_s=1000.0, down_mbit_s=1000.0, tcp="none", slow_start=False)
@@ -55,27 +57,53 @@ def rate_bit_s(link: Link, direction: Direction) -> float:
     return 1e6 * (link.up_mbit_s if direction == "up" else link.down_mbit_s)
 
 
+def spread(link: Link, num_bytes: float, most_connections: int | None) -> Link:
+    """Return the link with the connections over which the transport sends such a payload.
+
+    On a scaled link the payload stands for a larger one, and gets the connections of that.
+    """
+    pieces = ceil(num_bytes / link.scale / PIECE_BYTES)
+    return replace(link, connections=max(1, min(pieces, most_connections or 1)))
+
+
+def window_bytes(link: Link) -> float:
+    """Return what all connections together may have under way.
+
+    BBR does not slow down for a lost packet. But until that has been sent again, all that follows
+    stays in the sender's buffer, which so takes two round trips to empty.
+    """
+    window = link.window_mib * MIB
+    if link.tcp != "bbr" or link.connections == 1:
+        return window
+    packets = window / link.scale / link.connections / SEGMENT_BYTES
+    has_loss = 1 - (1 - link.loss) ** packets
+    return window / (1 + has_loss)
+
+
 def _rate_under_loss_bit_s(link: Link, direction: Direction) -> float:
     """What loss leaves of the line rate.
 
     Loss-based control reaches MSS / RTT * sqrt(3/2) / sqrt(loss) (Mathis et al. 1997, good below
-    2 % loss). That follows `bandwidth_scale`, as the line rate does.
+    2 % loss) on each connection. That follows `bandwidth_scale`, as the line rate does.
     """
     rate = rate_bit_s(link, direction)
     rtt_s = link.rtt_ms / 1e3
     if link.tcp in LOSS_BASED and link.loss and rtt_s:
         cap = BITS_PER_BYTE * SEGMENT_BYTES / rtt_s * MATHIS_C / sqrt(link.loss)
-        rate = min(rate, cap * link.scale)
+        if link.tcp == "cubic" and link.connections > 1:  # one connection stays as it was stored
+            packets = CUBIC_C * (rtt_s / link.loss) ** 0.75
+            cap = max(cap, BITS_PER_BYTE * SEGMENT_BYTES / rtt_s * packets)
+        rate = min(rate, cap * link.scale * link.connections)
     return rate
 
 
 def flow_rate_bit_s(link: Link, direction: Direction) -> float:
-    """What one warm connection gets at most: line rate, loss and TCP window."""
+    """What the link's warm connections get at most: line rate, loss and TCP window."""
     rate = _rate_under_loss_bit_s(link, direction)
     rtt_s = link.rtt_ms / 1e3
     if link.tcp == "none" or not rtt_s:
         return rate
-    return min(rate, BITS_PER_BYTE * link.window_mib * MIB / rtt_s)
+    return min(rate, BITS_PER_BYTE * window_bytes(link) / rtt_s)
 
 
 def transfer_s(link: Link, num_bytes: int, direction: Direction = "up") -> float:
@@ -196,14 +224,15 @@ class _Window:
     def __init__(self, link: Link, bit_s: float) -> None:
         self._rtt_s = link.rtt_ms / 1e3
         self._byte_s = BITS_PER_BYTE / bit_s
-        limit = link.window_mib * MIB if link.tcp != "none" else float("inf")
+        limit = window_bytes(link) if link.tcp != "none" else float("inf")
         # 1.1: a window that holds the whole pipe must not hold bytes back because of how coarse
         # the pieces in `send` are
         pipe = 1.1 * bit_s / BITS_PER_BYTE * self._rtt_s
         self._limited = limit < pipe
         self._full = min(limit, pipe)
         self._ramps = link.slow_start and link.tcp != "none"
-        self._size = min(INITIAL_WINDOW_BYTES, self._full) if self._ramps else self._full
+        self._first = min(INITIAL_WINDOW_BYTES * link.connections, self._full)
+        self._size = self._first if self._ramps else self._full
         # bbr keeps its estimate over an idle time (measured: no second ramp)
         forgets = self._ramps and link.tcp in LOSS_BASED
         self._idle_s = self._rtt_s + RTO_MIN_S if forgets else float("inf")
@@ -216,7 +245,7 @@ class _Window:
         self._acks.clear()
         self._in_flight = self._peak = 0
         if self._ramps:
-            self._size = min(INITIAL_WINDOW_BYTES, self._full)
+            self._size = self._first
         self.free_at = at
 
     def send(self, now: float, num_bytes: int) -> float:
@@ -257,6 +286,7 @@ class LinkPath:
     Args:
         syncer_line: the pipe that the connections of all regions share, if it has a limit.
         overtakes: its bytes do not queue behind those of other connections.
+        most_connections: over which `expect` may spread the path.
     """
 
     def __init__(
@@ -270,7 +300,9 @@ class LinkPath:
         faults: PathFaults | None = None,
         syncer_line: Serializer | None = None,
         overtakes: bool = False,
+        most_connections: int | None = None,
     ) -> None:
+        self._most_connections = most_connections
         self._syncer_line, self._overtakes = syncer_line, overtakes
         self._left_line = NEVER  # when its last chunk has passed the syncer's line
         self._link, self._direction, self._serializer = link, direction, serializer
@@ -279,6 +311,22 @@ class LinkPath:
         self._window = _Window(link, self._rate)
         self._one_way_s = link.rtt_ms / 2e3
         self._last = NEVER  # arrival
+
+    def expect(self, num_bytes: int) -> None:
+        """Open the further connections that a payload of this size takes. They stay open."""
+        link = self._link
+        is_larger = num_bytes > link.connections * PIECE_BYTES * link.scale
+        if is_larger and link.connections < (self._most_connections or 1):
+            self.widen(spread(link, num_bytes, self._most_connections).connections)
+
+    def widen(self, connections: int, window_share: float = 1.0) -> None:
+        """Go on over so many new connections, with this share of the window that the path had."""
+        window_mib = window_share * self._link.window_mib
+        self._link = replace(self._link, connections=connections, window_mib=window_mib)
+        self._rate = _rate_under_loss_bit_s(self._link, self._direction)
+        free_at = self._window.free_at
+        self._window = _Window(self._link, self._rate)
+        self._window.free_at = free_at
 
     @property
     def ready_at(self) -> float:
@@ -294,6 +342,7 @@ class LinkPath:
         Call it in the order of time: a chunk of tomorrow would keep the shared pipe until then.
         Chunks arrive in order, and never in an outage.
         """
+        self.expect(num_bytes)
         begin = max(now, self._window.free_at)
         left = self._window.send(now, num_bytes)
         if not self._overtakes:
@@ -427,6 +476,7 @@ class LinkModel:
             faults,
             self._syncer_lines.get(direction),
             overtakes,
+            self._profile.connections,
         )
 
 

@@ -38,6 +38,7 @@ class Link(msgspec.Struct, frozen=True):
     window_mib: Positive = 24.0  # of TCP; 2106 measured pairs of cloud regions have 24 to 27 MiB
     slow_start: bool = True  # begin with ten packets; reno and cubic also after an idle time
     scale: Positive = 1.0  # the `bandwidth_scale` that rates and window are multiplied by already
+    connections: Annotated[int, msgspec.Meta(ge=1)] = 1  # that carry a payload side by side
 
     def __post_init__(self) -> None:
         if self.loss >= 1:
@@ -63,7 +64,9 @@ class Link(msgspec.Struct, frozen=True):
 
 
 SAME_REGION = Link(rtt_ms=0.5, up_mbit_s=10_000.0, down_mbit_s=10_000.0)  # as network=lan
-LINK_SETTINGS = tuple(name for name in Link.__struct_fields__ if name != "scale")
+LINK_SETTINGS = tuple(
+    name for name in Link.__struct_fields__ if name not in ("scale", "connections")
+)
 
 
 class Outage(msgspec.Struct, frozen=True):
@@ -122,6 +125,9 @@ class WanProfile(msgspec.Struct, frozen=True):
     syncer_mbit_s: Positive | None = None  # the syncer's own line, each way; all links share it
     rtt_ms: NotNegative | None = None  # of every link, whatever `links` says
     mbit_s: Positive | None = None  # the same, in each direction
+    # The most over which a learner spreads a payload. A profile that was stored without this has
+    # one connection, and its links have CUBIC unless they name another `tcp`.
+    connections: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
 
     def __post_init__(self) -> None:
         where = f"network {self.name}"
@@ -188,9 +194,9 @@ class WanProfile(msgspec.Struct, frozen=True):
         elif pair[::-1] in self.links:
             found = self.links[pair[::-1]].reversed()
         elif region == self.syncer_region and self.needs_proxy:
-            found = SAME_REGION  # two machines of one region are not one machine
+            found = self.unnamed(SAME_REGION)  # two machines of one region are not one machine
         elif self._sets_every_link and not self.links:
-            found = SAME_REGION
+            found = self.unnamed(SAME_REGION)
         else:
             raise SettingError(
                 f"network {self.name} has no link between {region!r} and the syncer's region "
@@ -201,6 +207,10 @@ class WanProfile(msgspec.Struct, frozen=True):
         if self.mbit_s is not None:
             found = replace(found, up_mbit_s=self.mbit_s, down_mbit_s=self.mbit_s)
         return found.scaled(self.bandwidth_scale)
+
+    def unnamed(self, link: Link) -> Link:
+        """Return the link with the congestion control that it has if the profile names none."""
+        return replace(link, tcp=_usual_tcp(self.connections))
 
     def outages_of(self, region: str) -> tuple[Outage, ...]:
         """The outages that cut a learner of this region off the syncer."""
@@ -229,7 +239,8 @@ class WanProfile(msgspec.Struct, frozen=True):
                     " Write us-east-1 as us_east_1."
                 )
         values["learner_regions"] = values.get("learner_regions") or values.get("regions")
-        values["links"] = _read_links(values.get("links") or {}, _needed_pairs(values))
+        tcp = _usual_tcp(values.get("connections"))
+        values["links"] = _read_links(values.get("links") or {}, _needed_pairs(values), tcp)
         values["outages"] = tuple(
             read_struct(Outage, outage, "network.outages.")
             for outage in values.get("outages") or ()
@@ -238,6 +249,10 @@ class WanProfile(msgspec.Struct, frozen=True):
 
 
 # --- Links as they are written in YAML ------------------------------------------------------------
+
+
+def _usual_tcp(connections: int | None) -> Literal["cubic", "bbr"]:
+    return "cubic" if connections is None else "bbr"
 
 
 def _needed_pairs(network: Mapping[str, Any]) -> list[tuple[str, str]]:
@@ -254,7 +269,7 @@ def _needed_pairs(network: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _read_links(
-    config: Mapping[str, Any], needed: Iterable[tuple[str, str]] = ()
+    config: Mapping[str, Any], needed: Iterable[tuple[str, str]] = (), tcp: str = "cubic"
 ) -> dict[tuple[str, str], Link]:
     """`a-b: {rtt_ms: 80, mbit_s: 100}`, one entry for both directions of a pair.
 
@@ -282,7 +297,7 @@ def _read_links(
             raise SettingError(
                 f"{where}: this pair is given twice; one entry holds both directions."
             )
-        values = {**default, **(own or {})}
+        values = {"tcp": tcp, **default, **(own or {})}
         if "mbit_s" in values:
             if "up_mbit_s" in values or "down_mbit_s" in values:
                 raise SettingError(f"{where}: give mbit_s, or up_mbit_s and down_mbit_s, not both.")

@@ -24,6 +24,7 @@ from dd_lightning.lab.network import (
     rate_bit_s,
     transfer_s,
 )
+from dd_lightning.lab.network.link import spread
 from dd_lightning.protocol import AUTO, LATE_SHARE, SyncerConfig
 from dd_lightning.protocol.bandwidth.link_plan import (
     FULL,
@@ -90,14 +91,16 @@ def ways_of(learners: int, network: WanProfile, up: float, down: float, step_s: 
         rtt_s = link.rtt_ms / 1e3
         reports_s = REPORT_BYTES / step_s * BITS_PER_BYTE / flow_rate_bit_s(link, "up")
         free = max(LEAST_FREE, 1 - reports_s)
-        alone_s = transfer_s(link, int(sent_up), "up") / free
+        uplink = spread(link, up, network.connections)
+        downlink = spread(link, down, network.connections)
+        alone_s = transfer_s(uplink, int(sent_up), "up") / free
         up_s = max(alone_s, sharing[region] * _line_s(link, sent_up, "up") / free)
         down_s = max(
-            transfer_s(link, int(sent_down), "down"),
+            transfer_s(downlink, int(sent_down), "down"),
             sharing[region] * _line_s(link, sent_down, "down"),
         )
         idles = link.tcp != "none" and step_s > rtt_s + RTO_MIN_S  # else the window stays open
-        found.append(Way(region, rtt_s, alone_s, up_s, down_s, idles * slow_start_s(link, up)))
+        found.append(Way(region, rtt_s, alone_s, up_s, down_s, idles * slow_start_s(uplink, up)))
     ups = _sharing_line([way.up_s for way in found], syncer_line_s(network, sent_up))
     downs = _sharing_line([way.down_s for way in found], syncer_line_s(network, sent_down))
     return [
