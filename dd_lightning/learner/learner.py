@@ -40,6 +40,7 @@ from dd_lightning.learner.data.report import DataReport
 from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.slots import as_on_rank_zero, told
 from dd_lightning.learner.exchange import saved_weights
+from dd_lightning.learner.exchange.compiling import compile_codecs
 from dd_lightning.learner.exchange.first_download import load_weights, origin_of_weights
 from dd_lightning.learner.exchange.joining import Joining, Session
 from dd_lightning.learner.exchange.last_download import LastDownload
@@ -445,6 +446,8 @@ class Learner(Pacing):
         if adapter.is_group and self.group is None:
             self.group = Group(adapter.timeout, adapter.stop, self._module)
         adapter.stop.listen()
+        if self.group is None or self.group.rank == 0:
+            compile_codecs(self._module)
         LastDownload.end_earlier(options.identity)
         former = self._take_up_interrupted()
         if self.restored:
