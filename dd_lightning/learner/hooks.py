@@ -46,7 +46,13 @@ from dd_lightning.learner.lightning import (
     TorchCheckpointIO,
     TrainerFn,
 )
-from dd_lightning.learner.loops import trainer_folders, trainer_global, trainer_late, trainer_place
+from dd_lightning.learner.loops import (
+    trainer_end,
+    trainer_folders,
+    trainer_global,
+    trainer_late,
+    trainer_place,
+)
 from dd_lightning.learner.loops.trainer_loops import FirstCallback, TrainerLoops
 from dd_lightning.learner.loops.trainer_schedules import NEGATIVE_LENGTH, has_negative_length
 from dd_lightning.learner.options import Identity, Options
@@ -639,8 +645,12 @@ class LearnerHooks(Strategy):
         # the same: it kills rank 0, which may be saving, when one of them fails.
         if isinstance(exception, SIGTERMException):
             exception.code = 0 if self._is_started_by_lightning else LEFT_CODE
-        self._shared_data.close()
-        self._close(exception)
+        try:
+            if isinstance(exception, SIGTERMException) and self._savers is None:  # it has trained
+                trainer_end.save_last(self._trainer)
+        finally:
+            self._shared_data.close()
+            self._close(exception)
 
     def teardown(self) -> None:
         """Whatever else went wrong: nothing of ours stays."""

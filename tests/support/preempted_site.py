@@ -224,7 +224,7 @@ def trainer(script, diary):
     saving = {"dirpath": diary.disk, "save_last": True}
     if script.loop == "trainer" and not script.validates:  # else it saves after each epoch
         saving["every_n_train_steps"] = SAVES_EVERY
-    saver = pl.callbacks.ModelCheckpoint(**saving, save_on_exception=True)
+    saver = pl.callbacks.ModelCheckpoint(**saving)
     strategy = DecoupledDiLoCoStrategy(data=script.data)
     diary.learner = lambda: strategy._learner
     options = QUIET | {"enable_checkpointing": True, "devices": script.ranks, "callbacks": [saver]}

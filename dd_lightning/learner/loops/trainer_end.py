@@ -49,5 +49,16 @@ class LastStep:
                     saver._save_last_checkpoint(trainer, metrics)
 
 
+def save_last(trainer: Any) -> None:
+    """Bring the script's `last.ckpt` up to date, as its machine is taken away.
+
+    Unlike `save_on_exception`, this leaves no further file, and never stores a spoilt state.
+    """
+    for saver in trainer.checkpoint_callbacks:
+        keeps_last = getattr(saver, "save_last", None) is True  # a link needs another file
+        if keeps_last and not saver._should_skip_saving_checkpoint(trainer):
+            saver._save_last_checkpoint(trainer, saver._monitor_candidates(trainer))
+
+
 def _falls_on(count: int, interval: int) -> bool:
     return interval > 0 and count % interval == 0
