@@ -5,7 +5,7 @@ site_description: Decoupled DiLoCo for PyTorch Lightning
 use_directory_urls: false  # so that links work without a server
 theme:
   font: false  # the reader's own fonts, instead of Google's
-  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight, toc.follow]
+  features: [content.code.copy, navigation.footer, search.highlight, toc.follow]
 extra_css: [docs/site.css]
 validation: {invalid_links: true, invalid_link_anchors: true}
 markdown_extensions:

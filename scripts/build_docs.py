@@ -20,7 +20,8 @@ import yaml
 
 ROOT = Path(__file__).resolve().parents[1]
 INDEX = "docs/README.md"
-PAGES = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "dd_lightning/README.md")
+PAGES: tuple[str, ...] = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "dd_lightning/README.md")
+PAGES += ("scripts/README.md", "scripts/benchmarks/README.md", "scripts/studies/README.md")
 BUILD_S = 600
 
 

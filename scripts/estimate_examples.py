@@ -16,7 +16,7 @@ from dd_lightning import cli
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "estimate.md"
-PAGES = (ROOT / "README.md", PAGE, ROOT / "docs" / "reference" / "resources.md")
+PAGES = (ROOT / "README.md", PAGE)
 SIZES = (("100M", 1e8, 0.25), ("1B", 1e9, 1.0), ("8B", 8e9, 4.0))  # with the seconds of a step
 STEPS = 40_000
 LLAMAS = {"1B": 1_235_814_400, "8B": 8_030_261_248, "70B": 70_553_706_496}

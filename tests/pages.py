@@ -11,6 +11,7 @@ README = ROOT / "README.md"
 DOCS = ROOT / "docs"
 EXAMPLES = DOCS / "examples"
 PAGES = [README, ROOT / "dd_lightning" / "README.md", *sorted(DOCS.rglob("*.md"))]
+PAGES += sorted(ROOT.glob("scripts/*/README.md"))
 
 
 def anchors(page: Path) -> set[str]:

@@ -1,6 +1,6 @@
 """Lists every place where dd_lightning changes another library beyond that library's hooks.
 
-docs/lightning.md has the same table, and a test compares both with the source.
+docs/architecture.md has the same table, and a test compares both with the source.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ HOME = Path(__file__).resolve().parents[2]
 PAGE = HOME / "docs" / "benchmark.md"
 METHODS = HOME / "conf" / "method"
 RESULTS_PAGE = tuning.RESULTS.with_name("README.md")
+ABLATIONS_PAGE = HOME / "scripts" / "studies" / "README.md"
 GOOD = "good_links"
 ONE_MACHINE = "one_machine"
 OURS = "decoupled_muon"

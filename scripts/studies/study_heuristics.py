@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 import pandas as pd
 import tuning
-from benchmark_tables import GOOD, NOT_RUN, RESULTS_PAGE, loss_cell, publish
+from benchmark_tables import ABLATIONS_PAGE, GOOD, NOT_RUN, loss_cell, publish
 from stored_runs import Overrides, StoredRuns, TimedRuns
 from study_rates import parser_of
 from tuning import RATE
@@ -25,7 +25,7 @@ from tuning import RATE
 from dd_lightning.lab.report.study import markdown
 
 RESULTS = tuning.RESULTS.with_name("heuristic_runs.jsonl")
-PAGE = RESULTS_PAGE
+PAGE = ABLATIONS_PAGE
 SEEDS = (21, 22, 23)
 WITHOUT = "without"  # among a stored run's arguments: the heuristic that was patched out
 TASK: Overrides = {

@@ -14,7 +14,14 @@ from typing import NamedTuple
 
 import pandas as pd
 import tuning
-from benchmark_tables import NOT_RUN, RESULTS_PAGE, one_machine_in, publish, seeds_cell
+from benchmark_tables import (
+    ABLATIONS_PAGE,
+    NOT_RUN,
+    RESULTS_PAGE,
+    one_machine_in,
+    publish,
+    seeds_cell,
+)
 from stored_runs import Overrides, StoredRuns
 from study_heuristics import CONDITIONS, HEURISTICS, WITHOUT, PatchedRuns
 from study_rates import parser_of
@@ -124,7 +131,7 @@ def published(folder: Path = RESULTS.parent) -> dict[tuple[Path, str], str]:
     runs = StoredRuns(folder / RESULTS.name, trains=False)
     return {
         (RESULTS_PAGE, "long runs"): table(runs, METHODS),
-        (RESULTS_PAGE, "changes"): table(runs, CHANGES),
+        (ABLATIONS_PAGE, "changes"): table(runs, CHANGES),
     }
 
 

@@ -27,7 +27,7 @@ def test_each_file_that_replaces_something_is_listed():
 
 
 def test_the_manual_has_the_same_table():
-    page = (Path(__file__).parents[2] / "docs/lightning.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/architecture.md").read_text()
     rows = page.partition("| what | when | why |\n|---|---|---|\n")[2].partition("\n\n")[0]
     assert rows.splitlines() == [f"| {one.what} | {one.lasts} | {one.reason} |" for one in PATCHES]
 

@@ -7,7 +7,14 @@ import study_long_runs as long_runs
 import study_nanogpt as nanogpt
 import study_tasks as tasks
 import study_unequal_sites as unequal
-from benchmark_tables import NOT_RUN, RESULTS_PAGE, one_machine_in, publish, with_speed_up
+from benchmark_tables import (
+    ABLATIONS_PAGE,
+    NOT_RUN,
+    RESULTS_PAGE,
+    one_machine_in,
+    publish,
+    with_speed_up,
+)
 from stored_runs import StoredRuns, command_of
 
 from dd_lightning.lab.report.stored_rows import benchmark_file
@@ -58,7 +65,7 @@ def test_a_folder_without_runs_erases_no_published_table(tmp_path):
     page, text = tmp_path / "page.md", "<!-- results of changes -->\n2.8<!-- end of changes -->"
     page.write_text(text)
     with pytest.raises(SystemExit, match="lack runs: changes"):
-        publish({(page, "changes"): long_runs.published(tmp_path)[RESULTS_PAGE, "changes"]})
+        publish({(page, "changes"): long_runs.published(tmp_path)[ABLATIONS_PAGE, "changes"]})
     assert page.read_text() == text
 
 

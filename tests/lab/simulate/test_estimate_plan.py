@@ -344,7 +344,7 @@ def test_the_manual_shows_what_its_commands_print():
     assert estimate_examples.renewed(page) == page, "run scripts/estimate_examples.py"
 
 
-@pytest.mark.parametrize("name", ["../README.md", "reference/resources.md"])
+@pytest.mark.parametrize("name", ["../README.md", "estimate.md"])
 def test_the_tables_of_sizes_are_the_estimates(name):
     page = (DOCS / name).read_text()
     outdated = page.replace(" GB |", "0 GB |")

@@ -77,7 +77,7 @@ def test_every_command_of_the_page(home, sshd, tmp_path):  # noqa: F811
         [re.sub("|".join(places), lambda found: places[found[0]], word) for word in words]
         for words in arguments_of(DOCS / "recovery.md", "dd-lightning")[:5]
     )
-    launch[-1:-1] = [*SETTINGS.split(), f"launcher.listen=tcp://127.0.0.1:{port}"]
+    launch[-1:-1] = ["syncers=2", *SETTINGS.split(), f"launcher.listen=tcp://127.0.0.1:{port}"]
     launch[-1:-1] = [f"launcher.ssh_command='ssh -F {home.folder}/config'"]
 
     def all_train(launcher, machine):
