@@ -285,7 +285,7 @@ def state_of(run):
 
 def assert_keeps_its_fields(then, now):
     """A syncer's state after a resume has every field that it had, and the same algorithm."""
-    # "sources" is of 0.5.0, and only a checkpoint that is written while learners train has a "loss".
+    # "sources" is of 0.5.0. Only a checkpoint from a time at which learners train has a "loss".
     assert then.keys() - now.keys() <= {"sources", "loss"}
     assert within(then["config"]["algorithm"], now["config"]["algorithm"])
     for key in ("run_id", "fingerprint", "tensors", "slots", "meaning"):

@@ -104,5 +104,5 @@ def test_lora_saves_an_adapter_that_lowers_the_loss(tmp_path):
 
 def test_each_program_is_included_by_one_page():
     text = "".join(page.read_text() for page in PAGES)
-    included = re.findall(r"^Source: .*\(examples/(.+)\)$", text, re.MULTILINE)
+    included = re.findall(r"^(?:Source|Program): .*\(examples/(.+)\)$", text, re.MULTILINE)
     assert sorted(included) == sorted(PROGRAMS)
