@@ -35,6 +35,6 @@ class GAN(pl.LightningModule):
 if __name__ == "__main__":
     angles = 6.28 * torch.rand(2048, 1)
     circle = torch.cat([angles.cos(), angles.sin()], 1)
-    # Lightning counts the steps of both optimizers, so these are 128 batches.
-    trainer = pl.Trainer(strategy="decoupled_diloco", devices=1, max_steps=256)
+    # Lightning counts the steps of both optimizers, so these are 1,000 batches.
+    trainer = pl.Trainer(strategy="decoupled_diloco", devices=1, max_steps=2000)
     trainer.fit(GAN(), torch.utils.data.DataLoader(circle, 32, shuffle=True))

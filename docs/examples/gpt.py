@@ -24,5 +24,5 @@ class Model(pl.LightningModule):
 if __name__ == "__main__":
     ids = (torch.arange(16) + torch.randint(32, (512, 1))) % 32
     data = [{"input_ids": row, "attention_mask": torch.ones_like(row)} for row in ids]
-    trainer = pl.Trainer(strategy="decoupled_diloco", devices=1, max_steps=64)
+    trainer = pl.Trainer(strategy="decoupled_diloco", devices=1, max_steps=1000)
     trainer.fit(Model(), torch.utils.data.DataLoader(data, 16, shuffle=True))

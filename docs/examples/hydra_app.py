@@ -5,7 +5,7 @@ from hydra.core.config_store import ConfigStore
 from lightning.pytorch.demos.boring_classes import DemoModel, RandomDataset
 from torch.utils.data import DataLoader
 
-TRAINER = {"_target_": "lightning.pytorch.Trainer", "devices": 1, "max_steps": 64}
+TRAINER = {"_target_": "lightning.pytorch.Trainer", "devices": 1, "max_steps": 1000}
 ConfigStore.instance().store("train", {"trainer": {**TRAINER, "strategy": "auto"}})
 
 
