@@ -46,6 +46,7 @@ class LearnerData:
         self.report = DataReport(adapter)
         self.has_own_part: bool | None = None  # None: no training loader was seen
         self.position = DataPosition(adapter.draws_batches, self._inputs)
+        self._has_unwatched_loader = False
         self._is_restarted = False  # it has drawn batches before, and has no `skip_to`
 
     def _inputs(self) -> int:
@@ -87,6 +88,8 @@ class LearnerData:
             guarded("the samplers of the loader", None, self.position.take, loader, ranks)
             if can_watch(loader):
                 self.streams.salt_loaders_at(self.position.loader.salted_at)
+            else:
+                self._has_unwatched_loader = True
         if length_of(loader) > length_of(self.report.training):  # others are for validation
             self.report.training = loader
         self.has_own_part = self.has_own_part or guarded("the loader", False, is_shard, loader)
@@ -113,7 +116,8 @@ class LearnerData:
         if not self._is_restarted or position.has_gone_on or position.is_left_to_script:
             return None
         loader = self.report.training
-        if can_watch(loader) and not position.was_read:  # the script reads a copy of it
+        is_watched = can_watch(loader) and not self._has_unwatched_loader
+        if is_watched and not position.was_read:  # the script reads a copy, which it has placed
             return None
         sampler = getattr(loader, "sampler", None)
         is_unseeded = shuffles(sampler) and not has_own_seed(loader)

@@ -167,16 +167,10 @@ class DataPosition:
             return None
         before = self.loader.length or length
         scale = 1.0  # today's batches for one of the checkpoint's
-        if self.loader.batch_size and (size := self._batch_size(base)):
+        size = self._batch_size(base)
+        if size and self.loader.batch_size:
             scale = self.loader.batch_size / size
-        is_rest_of_a_pass = length < before * scale - max(1.0, scale)
-        is_rest_of_a_pass |= scale == 1 and length < before
-        if base not in self._tried:
-            self._tried.add(base)
-            is_rest_of_a_pass |= guarded("the sampler", False, seeking.begins_within_a_pass, base)
-        if is_rest_of_a_pass:
-            self.leave_to_script()
-            return None
+        expected = round(before * scale)
         if restart.is_in_todays_batches and scale != 1:
             before = length
             scale = 1.0
@@ -185,7 +179,17 @@ class DataPosition:
             number, offset = divmod(position, before)
             return Place(number, round(offset * scale)).within(length)
 
-        return place_of(restart.saved), self._target or place_of(restart.position)
+        saved = place_of(restart.saved)
+        known = place_of(restart.position)
+        if base not in self._tried:
+            self._tried.add(base)
+            missing = expected - length + guarded("the sampler", 0, seeking.missing_batches, base)
+            # A sampler that groups samples by their size may also miss its length, but not by much.
+            offset = restart.saved % before * scale or known.offset
+            if offset and missing >= offset / 2:
+                self.leave_to_script()
+                return None
+        return saved, self._target or known
 
     def go_on_at(self, place: Place) -> None:
         """Resume at this place, because the loop ends its passes before the loader does."""
@@ -202,12 +206,16 @@ class DataPosition:
         if not torch.is_grad_enabled():  # a validation
             self._begun[loader] = None
             return begin()
+        last = self._begun.get(loader)
+        if last is not None and last.saved is not None and last.is_exhausted and not last.read:
+            self.go_on_at(Place(last.start.number + 1, 0))  # it was shorter than its length
         length = length_of(loader)
         current = self._begun[loader] = Pass(Place(self._next_number(length), 0), length)
         current.ahead = self._ahead[loader]
         current.batch_size = self._batch_size(loader)
         instead = None
-        if (places := self._start_in(loader)) is not None:
+        places = self._start_in(loader)
+        if places is not None:
             current.saved, current.start = places
             if not self._is_trainers:
                 instead = functools.partial(self._after_skipping, begin, self._trained())
@@ -262,7 +270,8 @@ class DataPosition:
         discarded = current.read - current.ahead
         is_at_end = offset + current.read == current.length
         enough = min(saved.offset or offset, MOST_UNTRAINED)
-        if not (0 < enough <= discarded or (offset and is_at_end and discarded > 0)):
+        has_discarded_rest = offset > 0 and is_at_end and discarded > 0
+        if not (0 < enough <= discarded or has_discarded_rest):
             return None
         current.start = Place(saved.number if saved.offset else number, current.read)
         current.read = 0

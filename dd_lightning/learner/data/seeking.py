@@ -85,19 +85,19 @@ def keeps_its_workers(loader: Any) -> bool:
     return bool(loader.persistent_workers and loader.num_workers)
 
 
-def begins_within_a_pass(loader: Any) -> bool:
-    """Return whether the script's own sampler draws fewer batches than the loader's length.
+def missing_batches(loader: Any) -> int:
+    """Return how many batches fewer than the loader's length an unknown sampler will draw next.
 
-    Such a sampler has been told where to go on. A copy of it is tried, which leaves no trace.
+    A copy of the sampler is tried, which leaves no trace.
     """
     length = length_of(loader)
     if not _has_unknown_sampler(loader) or _samples(loader) > MOST_REDRAWN:
-        return False
+        return 0
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     with undone(loader):
         trial = copy.deepcopy(sampler, {id(loader.dataset): loader.dataset})
         drawn = sum(1 for _ in itertools.islice(trial, length))
-    return drawn < length
+    return length - drawn
 
 
 @contextlib.contextmanager

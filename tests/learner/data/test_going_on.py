@@ -234,6 +234,32 @@ def test_a_sampler_that_is_told_its_place_does_not_skip_twice(new_run):
     assert train(lambda: DataLoader(ROWS, SIZE, sampler=told), 12, disk) == twin[3:]
 
 
+class Estimated(Counting):
+    """Its length is one batch more than it draws."""
+
+    def __len__(self):
+        return len(ROWS) + SIZE
+
+
+def estimated():
+    return DataLoader(ROWS, SIZE, sampler=Estimated())
+
+
+@pytest.mark.parametrize("killed_at", [6, 15])
+def test_a_sampler_whose_length_is_an_estimate_goes_on(new_run, killed_at):
+    new_run()
+    twin = train(estimated, killed_at + 12)
+    new_run()
+    assert train(estimated, killed_at) + train(estimated, 12) == twin
+
+
+def test_a_pass_that_turns_out_to_be_over_is_followed_by_a_new_one(new_run):
+    new_run()
+    before = train(estimated, BATCHES)
+    after = train(estimated, BATCHES)
+    assert sorted(itertools.chain(*after)) == list(ROWS) and after != before
+
+
 def test_looks_at_a_batch_and_validations_do_not_move_the_place(new_run):
     def read(loader):
         next(iter(loader))
