@@ -50,6 +50,7 @@ from dd_lightning.protocol.safeguards.guard import FAULTS
 MANY_CANCELLED = 6  # rounds in a row, after which the operator is told; or one of each fragment
 PATIENCE = 3.0  # a round waits so many times as long as an answer usually takes
 MOST_DOUBLED = 3  # times, for a member that was not waited for long enough
+RECOVERY_GRACE = 0.2  # of the time since a re-anchor, which the next round waits for late ones
 MOST_ROWS = 60  # `contribution` rows of one learner and reason in a minute
 
 
@@ -75,6 +76,7 @@ class Rounds:
         self.lost_work = LostWork(run)
         self.merged_at: dict[int, int] = {}  # `Round.clock` of each fragment's last merge
         self.opened_at: dict[int, int] = {}  # the same of its last round, merged or not
+        self._recovered: set[int] = set()  # fragments whose last round was a re-anchor
         self._steps_s = (math.inf, 0.0)  # the fastest step and the head start, at the last opening
 
     # ------------------------------------------------------------------ whom a round asks
@@ -378,17 +380,20 @@ class Rounds:
         if round_.closed_s is not None or round_.fragment not in self.run.book.open:
             return
         if round_.empty or round_.unreachable:
-            del self.run.book.open[round_.fragment]
-            self.record_cancelled(round_)
-            self._remember(round_, round_.struck | round_.unanswered, now)
-            for learner in (*round_.unanswered, *round_.contributions):  # they may be waiting
-                self.say_closed(self.run.members[learner], round_.fragment, round_.key)
-            self.lost_work.book()
+            self._cancel(round_, now)
         elif round_.has_quorum:
             if round_.quorum_s is None:
                 self._begin_grace(round_, now)
             if round_.complete:
                 self._close(round_, now)
+
+    def _cancel(self, round_: Round, now: float) -> None:
+        del self.run.book.open[round_.fragment]
+        self.record_cancelled(round_)
+        self._remember(round_, round_.struck | round_.unanswered, now)
+        for learner in (*round_.unanswered, *round_.contributions):  # they may be waiting
+            self.say_closed(self.run.members[learner], round_.fragment, round_.key)
+        self.lost_work.book()
 
     def _begin_grace(self, round_: Round, now: float) -> None:
         """The quorum has been reached: how long the others have is decided here."""
@@ -407,12 +412,18 @@ class Rounds:
         if slow_ones(run, [run.members[one] for one in round_.unanswered if one in round_.bits]):
             bounds.append(run.links.step_s)  # a head start is exact only to a step
         window = run.grace.window(fastest, step_s, bounds)
+        if round_.fragment in self._recovered:  # whoever misses it loses the steps of the recovery
+            passed = round_.clock - self.merged_at.get(round_.fragment, round_.clock)
+            window = max(window, RECOVERY_GRACE * passed * (step_s or 0.0))
         round_.grace_s = 0.0 if round_.reanchor else window
 
     def _close(self, round_: Round, now: float) -> None:
         """It takes no more, and is merged: now, or after the checkpoint that waits for a pause."""
         run = self.run
         if run.is_held_back(round_):
+            return
+        if not round_.last and run.survivors.has_to_hand_in(round_.fragment, round_.ordered()):
+            self._cancel(round_, now)
             return
         run.book.close(round_, now)
         if round_.quorum_s is not None and not round_.last and not round_.reanchor:
@@ -423,6 +434,7 @@ class Rounds:
             run.links.was_late(run.members[learner], 0.0, now)
             self.say_closed(run.members[learner], round_.fragment, round_.key)
         made = self._continue_line(round_)
+        (self._recovered.add if round_.reanchor else self._recovered.discard)(round_.fragment)
         merge = Merge(
             round_.epoch,
             round_.number,

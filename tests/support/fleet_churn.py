@@ -8,6 +8,7 @@ their *worth* in steps. The toy's merge is a plain average, so that worth keeps 
 
 from __future__ import annotations
 
+import functools
 import heapq
 import random
 import re
@@ -24,12 +25,24 @@ from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.run_state import Start
 from dd_lightning.protocol.sites import forgetting
 from tests.fleet_learner import BOUNDARY, Spec, Toy
+from tests.support.fleet_judge import StrictJudge
 from tests.support.fleet_links import DecodingLife, LinkFleet
 
 MOST_MACHINES = 64
 HOPS_S = (0.0005, 0.02, 0.1)  # between syncers in one rack, on one continent, and on two
 SAYS_LOSS = ("lacks the steps",)
 SAYS_REPEAT = ("trained twice", "repeats that of slot")
+
+
+def blow(method):
+    """Let the judge see what this event of a `Churn` destroys."""
+
+    @functools.wraps(method)
+    def judged(churn, *arguments):
+        with churn.strict.watching():
+            return method(churn, *arguments)
+
+    return judged
 
 
 class Steps(Toy):
@@ -116,6 +129,7 @@ class Machine:
         self.churn.drawn[self.slot, self.batch].append(self.name)
         self.batch += 1
         torch._foreach_add_(life.toy.theta, [self.own] * len(life.toy.theta))
+        self.churn.strict.stepped(self)
         life.core.stepped(self.spec.tokens)
         life.move(life.follower.position(life.core.step, life.position, self.spec.steps))
         self.boundary(now, True)
@@ -166,6 +180,7 @@ class Syncers(LinkFleet):
         self.churn, self.count, self.hop_s = churn, count, hop_s
         self.disks_s = [0.0] * count  # what each takes for its part of a checkpoint
         self.codec = "bf16"  # the toy's differences are not rounded
+        self.lacks = 0  # checkpoints that the next start does not find
         self.gains = {}  # of each fragment's last merge, in steps
 
     def hop_of(self, fragment):
@@ -212,6 +227,10 @@ class Syncers(LinkFleet):
             if self.resumes_after_s:
                 self.done = self.resumes_after_s = None
 
+    def kill_syncer(self, back_after, older=0):
+        self.lacks = older
+        super().kill_syncer(back_after, older)
+
     def restart_syncer(self, older=0):
         if self.syncer_up or self.done:
             return
@@ -253,6 +272,8 @@ class Churn:
     """A run with a site for each of `links`: the seconds that a fragment in 4 bits takes there."""
 
     syncer_type = Syncers
+    budget = None
+    step = 1  # what a step of the run adds to a fragment
 
     def __init__(self, links, syncers=1, steps=400, seed=0, parameters=10**9, **config):
         self.random, self.steps, self.now = random.Random(seed), steps, 0.0
@@ -262,6 +283,7 @@ class Churn:
         self.sync_every = self.syncer.config.algorithm.sync_every
         self.machines, self.sites, self.drawn = {}, {}, defaultdict(list)
         self.rollbacks, self.plan = 0, [links, syncers]
+        self.strict = StrictJudge(self, max(links))
         for site, seconds in enumerate(links):
             self.start(site, Spec(steps=steps, latency=0.03, transfer=seconds))
 
@@ -296,17 +318,22 @@ class Churn:
         self.plan.append((round(at_s), name, *arguments))
         self.at(at_s, lambda _: getattr(self, name)(*arguments))
 
+    @blow
     def replace_machine(self, site, after_s):
         if (machine := self.sites[site]).is_alive:
             machine.life.kill(self.now)
             self.at(self.now + after_s, lambda _: self.start(site, machine.spec))
 
     def change_link(self, site, seconds):
+        self.strict.slowest_s = max(self.strict.slowest_s, seconds)
         self.sites[site].spec.transfer = seconds
 
+    @blow
     def cut_link(self, site, seconds):
         """The site's link to any of the syncers is dead, so it leaves them all."""
-        self.syncer.cut_life(self.sites[site].life, seconds)
+        life = self.sites[site].life
+        self.syncer.cut_life(life, seconds)
+        self.at(self.now + seconds, lambda _: self.strict.comes_back(life))
 
     def sleep(self, site, seconds):
         self.sites[site].wakes_s = self.now + seconds
@@ -320,9 +347,13 @@ class Churn:
         self.syncer.core.stop("stopped", self.now)
         for site, machine in self.sites.items():
             if machine.is_alive and machine.life.session:
-                self.at(self.now + 0.1, lambda _, m=machine: m.life.kill(self.now))
+                self.at(self.now + 0.1, lambda _, m=machine: self.end_machine(m))
                 back_s = self.now + after_s + sites_after_s
                 self.at(back_s, lambda _, s=site, m=machine: self.start(s, m.spec))
+
+    @blow
+    def end_machine(self, machine):
+        machine.life.kill(self.now)
 
     def extend(self, steps):
         """The finished run is resumed with more steps."""
@@ -337,6 +368,7 @@ class Churn:
             self.start(site, replace(machine.spec, steps=self.steps))
         return self
 
+    @blow
     def lose_folder(self, index, after_s, mirror_lacks=None):
         """The mirror lacks so many checkpoints; without one, the learners rebuild the run."""
         syncer = self.syncer
@@ -350,6 +382,7 @@ class Churn:
     def slow_down_disk(self, index, seconds):
         self.syncer.disks_s[index] = seconds
 
+    @blow
     def restart_syncer(self, index, after_s):
         if self.syncer.syncer_up:
             self.syncer.kill_syncer(after_s)
@@ -369,6 +402,11 @@ class Churn:
         syncer.saves[found[-1] :] = [target | {"state": state, "intervals": syncer.intervals}]
 
     # ------------------------------------------------------------------ what must hold
+
+    @property
+    def least_training(self):
+        """Each apply discards the step that was made while the fragment travelled."""
+        return self.steps * (1 - 1 / self.sync_every)
 
     def said(self, words):
         rows = self.syncer.events("warning") + self.syncer.events("note")
@@ -417,6 +455,7 @@ class Churn:
             named = self.named(rf"(\d+) steps of learner {name} are (?:not in the model|missing)")
             own = sum(map(sum, named))
             assert machine.fall <= 5 * self.sync_every + own + self.named_loss, (name, machine.fall)
+        self.strict.ended()
         worth = self.syncer.worth
         self.check_one_step(worth)
         assert min(worth) > 0.6 * (self.steps - self.excused_steps), worth

@@ -74,6 +74,7 @@ class JudgedSyncers(Syncers):
         fragment, after = action.fragment, union(map(self.decoded, action.contributions))
         saved = [one["theta"][fragment] for one in self.saves if "replaced" in one["state"]]
         self.churn.judge.merged(self.theta[fragment], after, saved, self.warnings)
+        self.churn.strict.merged(float(self.theta[fragment].sum()), float(after.sum()))
         self.theta[fragment] = after
 
     def write(self, saved):
@@ -96,6 +97,7 @@ class Unequal(Churn):
         self.judge = Judge(6 * self.sync_every * rate * max(step_s for _, step_s in self.large))
         self.budget = config.get("budget_tokens")
         self.most_step = rate * max(step_s for _, step_s in self.large)  # tokens in a run's step
+        self.step = self.most_step
         if self.budget:
             self.most_step = self.budget / steps
 
@@ -134,6 +136,11 @@ class Unequal(Churn):
     def tokens_of(self, site):
         return min(one[site].item() for one in self.syncer.theta)
 
+    @property
+    def least_training(self):
+        """One large site may have trained alone."""
+        return super().least_training * min(tokens for tokens, _ in self.large)
+
     def check_checkpoint(self, saved):
         """The judge reads only the checkpoints that keep replaced work."""
 
@@ -143,6 +150,7 @@ class Unequal(Churn):
         syncer = self.syncer
         syncer.finish()
         assert syncer.done.status == "finished"
+        self.strict.ended()
         least = 0.6 * self.steps * min(tokens for tokens, _ in self.large)
         for weights in syncer.theta:
             self.judge.ended(weights, least, self.said([""]))

@@ -37,6 +37,11 @@ class Corrections:
         slack = self._tolerance(member)
         needs_overtime = overtime and (message.clock is None or self._is_in_overtime(member))
         has_strayed = not -slack <= error <= slack + self.speed.bunch
+        if error > 0 and self._brings_tokens(member):
+            # A clock from the merged tokens would make it train its own again after another crash.
+            target = pace.position
+            has_strayed = False
+            needs_overtime = needs_overtime and not self._holds_budget(member)
         if needs_overtime or has_strayed:
             back = self._has_to_go_back(member)
             self.send(member, now, target, ratio * scale * self.speed.worth, back, overtime)
@@ -102,14 +107,20 @@ class Corrections:
         return self.speed.tolerance(member) * (max(2.0, scale) if overtime else 1)
 
     def _has_to_go_back(self, member: Member) -> bool:
-        """Return whether the learner is too far ahead to wait for the run.
-
-        Under a budget, the tokens that a learner brings back move the run only once they are
-        merged. Until then its lead says nothing.
-        """
-        if self.run.config.budget_tokens is not None and member.is_returning:
+        """Return whether the learner is too far ahead to wait for the run."""
+        if self._brings_tokens(member):
             return False
         return member.pace.position - self.speed.target(member) > 3 * self._tolerance(member)
+
+    def _brings_tokens(self, member: Member) -> bool:
+        """Return whether its lead says nothing, since the budget does not count its tokens yet."""
+        return self.run.config.budget_tokens is not None and member.is_returning
+
+    def _holds_budget(self, member: Member) -> bool:
+        """Return whether the learner's own weights would meet the budget, once they are merged."""
+        run = self.run
+        held = [run.lineage.held_by(member, index).tokens for index in range(len(run.versions))]
+        return min(held) >= (run.config.budget_tokens or 0)
 
     def _is_in_overtime(self, member: Member) -> bool:
         """Return whether the learner is at its last position, and trains on for the budget.

@@ -77,6 +77,7 @@ class _Line:
     shared: int = 0  # at most so many tokens are also in weights from before this start
     step: int = 0  # of the run, when the newest version's contributions were copied
     is_as_restored: bool = True  # this start of the syncer has not merged it yet
+    is_taken: bool = False  # it has been re-anchored in this start
     rivals: set[Version] = field(default_factory=set)  # weights on these may replace merged work
 
 
@@ -86,6 +87,7 @@ class Lineage:
     def __init__(self, epoch: int, sync_every: int, versions: Sequence[Version]) -> None:
         self._epoch = epoch
         self._sync_every = sync_every
+        self._taken: set[int] = set()  # earlier starts whose weights a re-anchor has built on
         self._lines = [_Line(version, (0, max(0, version[1] - MOST_LAG))) for version in versions]
 
     def begin_at(self, step: int) -> None:
@@ -159,6 +161,13 @@ class Lineage:
             return weights.inherited > line.tokens or weights.steps >= NEAR * self._sync_every
         return weights.version in line.rivals and weights.tokens > line.tokens
 
+    def is_chosen(self, weights: Weights) -> bool:
+        """Return whether other fragments were recovered from weights of the same earlier start.
+
+        These are then taken too unless they hold fewer tokens, so that the model is of one line.
+        """
+        return weights.version[0] in self._taken
+
     def challenge(self, held: Mapping[int, Weights], round_tokens: float) -> bool:
         """Let a learner's fragments replace merged work, if they hold clearly more tokens.
 
@@ -173,11 +182,21 @@ class Lineage:
             trained += weights.tokens - shared - MARGIN * (line.tokens - shared)
             merged += weights.inherited - line.tokens
         if max(trained, merged) <= FAR * round_tokens * len(held):
-            return False
+            held = {
+                fragment: weights
+                for fragment, weights in held.items()
+                if self._completes(fragment, weights, round_tokens)
+            }
         new = [p for p, weights in held.items() if weights.version not in self._lines[p].rivals]
         for fragment in new:
             self._lines[fragment].rivals.add(held[fragment].version)
         return bool(new)
+
+    def _completes(self, fragment: int, weights: Weights, round_tokens: float) -> bool:
+        """Return whether the fragment has gone on without these weights, unlike the others."""
+        line = self._lines[fragment]
+        is_richer = weights.tokens > line.tokens + NEAR * round_tokens
+        return self.is_chosen(weights) and is_richer and not (line.is_as_restored or line.is_taken)
 
     def may_enter(self, upload: Contribution) -> bool:
         """Return whether a contribution can be merged."""
@@ -197,7 +216,7 @@ class Lineage:
             own = list(zip((held.own for held in given), takes, admitted, strict=True))
             brought = sum(tokens for tokens, is_taken, _ in own if is_taken)
             dropped = sum(tokens for tokens, is_taken, fits in own if fits and not is_taken)
-            if best.inherited + brought > line.tokens + dropped:
+            if best.inherited + brought > line.tokens + (0 if self.is_chosen(best) else dropped):
                 number = max(line.newest[1] + 1, number + best.steps // self._sync_every) + 1
                 return Next(number, number, best, takes, not self._continues(fragment, best))
         floor = max(line.oldest[1], line.newest[1] - MOST_LAG)
@@ -223,6 +242,8 @@ class Lineage:
             line.oldest = merge.version
             line.shared = inherited
             line.rivals = set()
+            line.is_taken = True
+            self._taken |= {held.version[0] for held in given} - {self._epoch}
 
     # ------------------------------------------------------------------ checkpoints
 

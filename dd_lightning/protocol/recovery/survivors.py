@@ -16,7 +16,7 @@ from dd_lightning.protocol import holding
 from dd_lightning.protocol.bandwidth.links import Links
 from dd_lightning.protocol.clock.sizes import SizedRun, Sizes
 from dd_lightning.protocol.members import FINISHING, GONE, TRAINING, Member
-from dd_lightning.protocol.messages import Join
+from dd_lightning.protocol.messages import Contribution, Join
 from dd_lightning.protocol.recovery.lineage import FAR, MARGIN, NEAR, Lineage, Weights
 
 MOST_MISSES = 4  # rounds in a row that wait in vain for a survivor, before it is given up
@@ -122,7 +122,10 @@ class Survivors:
         """Return those of these learners whose weights add about as many tokens, or more."""
         lineage = self.run.lineage
         newest = self.run.lineage.contents(fragment).tokens
-        least = newest + (lineage.held_by(member, fragment).tokens - newest) / MARGIN
+        held = lineage.held_by(member, fragment)
+        if lineage.is_chosen(held):
+            members = [peer for peer in members if peer.versions[fragment][0] == held.version[0]]
+        least = newest + (held.tokens - newest) / MARGIN
         least -= FAR * round_tokens(self.run, member)
         return [member for member in members if lineage.held_by(member, fragment).tokens >= least]
 
@@ -131,6 +134,21 @@ class Survivors:
         if not self.carries(member, fragment):
             return False
         return not self.run.links.holds_up(member, self.equals(member, fragment, members))
+
+    def has_to_hand_in(self, fragment: int, uploads: Sequence[Contribution]) -> bool:
+        """Return whether a recovery would end half done if these were merged before the last ones.
+
+        That is so if a survivor has made its last step while its upload was under way.
+        """
+        lineage = self.run.lineage
+        starts = {upload.work.base[0] for upload in uploads}
+        return any(
+            self.carries(member, fragment)
+            and lineage.is_chosen(lineage.held_by(member, fragment))
+            and member.versions[fragment][0] not in starts
+            for member in self.run.in_state(FINISHING)
+            if not member.released
+        )
 
     def weigh(self, member: Member) -> None:
         """Decide whether the weights with which the learner has returned may replace merged work.

@@ -68,6 +68,20 @@ def test_no_round_waits_for_a_learner_that_must_first_download_its_weights(seed,
     assert max(seconds) < syncer.config.timeouts.round / 4
 
 
+@pytest.mark.parametrize(
+    ("link", "crash_s", "steps"),
+    [(THIN, 60, 300), (2 * THIN, 100, 400)],
+    ids=["newcomers overtake it", "the run ends meanwhile"],
+)
+def test_a_thin_survivor_is_recovered_in_all_fragments(link, crash_s, steps):
+    churn = Churn([GOOD, GOOD, GOOD, link], steps=steps).run(crash_s)
+    churn.restart_syncer(0, 5)
+    for site in range(3):
+        churn.replace_machine(site, 5)
+    churn.run().check()
+    assert [row["contributors"] for row in reanchors(churn)] == [["1003"]] * 12
+
+
 def test_a_second_crash_during_the_recovery_loses_nothing():
     churn = crashed([GOOD, THIN], 400).run(240)
     assert 0 < len(churn.syncer.core.run.reanchor) < 12
@@ -285,7 +299,7 @@ def test_a_run_whose_syncer_crashes_while_it_stops_goes_on_to_its_end():
 
 
 ONCE_FAILED = [1798941579, 1798962549, 1798962562, 1798976107, 1798976110, 1798976114]
-ONCE_FAILED += [1798989552, 1798989557, 1798989562, 1798989567]
+ONCE_FAILED += [1798989552, 1798989557, 1798989562, 1798989567, 1799032610, 1799040000]
 
 
 def play(seed, monkeypatch, **size):

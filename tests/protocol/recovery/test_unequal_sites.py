@@ -240,14 +240,23 @@ def test_a_crash_that_all_learners_survive_lacks_nothing_under_a_budget(steps):
     assert run.run().syncer.done.status == "finished" and not run.said(["lacks"])
 
 
-@each_seed(slow=5, once_failed=[1798989558])
+def test_a_second_crash_before_the_recovery_merge_does_not_prolong_a_budget():
+    run = Unequal([LARGE], steps=120, budget_tokens=120_000).run(40)
+    run.restart_syncer(0, 40)
+    while run.syncer.epoch < 2 or not run.syncer.core.run.training:
+        run.run(run.heap[0][0])
+    run.run(run.now + 1.5).restart_syncer(0, 200)
+    assert run.run().check().machines["1000"].batch <= 1.1 * 120 + 3 * run.sync_every
+
+
+@each_seed(slow=5, once_failed=[1798989558, 1799032612, 1799032630])
 def test_drawn_fleets_of_unequal_sites_under_a_budget(seed):
     run = drawn_unequal(seed, has_budget=True)
     print(run.plan)
     run.run().check()
 
 
-@each_seed(quick=1, slow=10, once_failed=[1798962600])
+@each_seed(quick=1, slow=10, once_failed=[1798962600, 1799032610, 1799100004])
 def test_drawn_fleets_of_unequal_sites(seed):
     run = drawn_unequal(seed)
     print(run.plan)

@@ -1,0 +1,152 @@
+"""The strict judge of drawn fleets: what a run must hold, derived from the fleet's events alone.
+
+It reads the toy's weights, and what the fleet did to machines, links and syncers. It reads no
+warning and nothing that the syncer believes, so no message excuses a loss. That losses are also
+named is checked apart from this, by each kind of fleet.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+import torch
+
+# A fragment that a learner applies overwrites the steps that were made while it travelled, and the
+# weights of a learner may lack one merge. The fragments' last merges can each gain or lose by that.
+USUAL_ROUNDS = 3
+OVERTIME = 0.1  # of its schedule, which a learner adds if no syncer tells it that the budget is met
+MARGIN = 1.5  # a late site's weights are taken if they hold so many times the others' new training
+THIN_S = 0.3  # a link that takes longer for a fragment need not get the final weights
+
+
+def sums(theta):
+    return torch.stack(theta).sum(1)
+
+
+class StrictJudge:
+    """Follows one `Churn`. Training is counted in the toy's unit, of which a step adds `step`.
+
+    Attributes:
+        destroyed: for each fragment, the training whose only copy an event has taken away.
+    """
+
+    def __init__(self, churn, slowest_s):
+        self.churn = churn
+        self.destroyed = torch.zeros(churn.syncer.config.algorithm.fragments, dtype=torch.float64)
+        self.slowest_s = slowest_s  # of all links so far, for a fragment in 4 bits
+        self.last_lump = 0.0  # the most that one merge has added as a fragment passed the budget
+        self._may_return = self.destroyed.clone()
+        self._is_watching = False
+
+    # ------------------------------------------------------------------ what the fleet does
+
+    @contextlib.contextmanager
+    def watching(self):
+        """Count what the block destroys, or puts out of the run's reach."""
+        is_inner = self._is_watching
+        self._is_watching = True
+        before = self._best_in_reach()
+        yield
+        self._is_watching = is_inner
+        if not is_inner:
+            lost = (before - self._best_in_reach()).clamp(min=0)
+            self.destroyed += lost
+            self._may_return += lost
+
+    def comes_back(self, life):
+        """A cut link works again. The run then owes most of what only that machine holds."""
+        churn = self.churn
+        is_back = life.alive and not life.ended and churn.now >= life.cut_until
+        if is_back and life.position < churn.steps - 1 and not churn.syncer.core.progress.end:
+            surplus = (sums(life.toy.theta) - self._best_in_reach(without=life)).clamp(min=0)
+            returned = torch.minimum(surplus, self._may_return)
+            self._may_return -= returned
+            self.destroyed -= returned / MARGIN
+
+    def _best_in_reach(self, without=None):
+        """Return the most training of each fragment that a syncer has, or could get at once."""
+        churn = self.churn
+        syncer = churn.syncer
+        saves = syncer.saves[: max(1, len(syncer.saves) - syncer.lacks)]
+        copies = [syncer.theta] if syncer.syncer_up else [saved["theta"] for saved in saves[-1:]]
+        copies += [
+            machine.life.toy.theta
+            for machine in churn.sites.values()
+            if machine.is_alive and churn.now >= machine.life.cut_until
+            if machine.life is not without
+        ]
+        held = [sums(theta) for theta in copies if theta]
+        return torch.stack([torch.zeros_like(self.destroyed), *held]).amax(0)
+
+    def merged(self, before, after):
+        if self.churn.budget and before < self.churn.budget:
+            self.last_lump = max(self.last_lump, after - before) * (after >= self.churn.budget)
+
+    # ------------------------------------------------------------------ what must hold
+
+    @property
+    def round(self):
+        """The training between two merges of a fragment. A thin link spaces them out."""
+        churn = self.churn
+        return max(churn.sync_every, len(self.destroyed) * self.slowest_s) * churn.step
+
+    def stepped(self, machine):
+        """Nobody trains on weights that hold the budget, beyond the overtime."""
+        if budget := self.churn.budget:
+            held = sums(machine.life.toy.theta).min()
+            most = (1 + OVERTIME) * budget + USUAL_ROUNDS * self.round + self.last_lump
+            assert held <= most, f"{machine.name} trains on at {held / budget:.0%} of the budget"
+
+    def ended(self):
+        held = sums(self.churn.syncer.theta)
+        self._check_fragments(held)
+        if self.churn.budget:
+            self._check_budget(held)
+        else:
+            self._check_steps(held)
+        self._check_sites()
+
+    def _check_fragments(self, held):
+        """All hold the same training, unless an event has destroyed more of one than of another."""
+        apart = held[:, None] - held[None, :]
+        excused = (self.destroyed[None, :] - self.destroyed[:, None]).clamp(min=0)
+        assert (apart - excused).max() <= USUAL_ROUNDS * self.round, (
+            f"the fragments hold {held.round().tolist()}; destroyed: {self.destroyed.tolist()}"
+        )
+
+    def _check_budget(self, held):
+        """Destroyed tokens are trained again. Work from an outage comes in one lump."""
+        budget = self.churn.budget
+        usual = USUAL_ROUNDS * self.round
+        assert budget - usual <= held.mean() <= budget + usual + self.last_lump, (
+            f"the model holds {held.mean() / budget:.0%} of the budget"
+        )
+
+    def _check_steps(self, held):
+        """Each step of the schedule is in the model, unless an event has destroyed it."""
+        least = self.churn.least_training - USUAL_ROUNDS * self.round
+        assert (held + self.destroyed).min() >= least, (
+            f"the fragments hold {held.round().tolist()}; destroyed: {self.destroyed.tolist()}"
+        )
+
+    def _check_sites(self):
+        """Who took part in the last merge is at the schedule's end, and has the final weights."""
+        churn = self.churn
+        final = churn.syncer.theta
+        newest = {merge.fragment: merge for _, merge in churn.syncer.merge_log}
+        for machine in churn.sites.values():
+            life = machine.life
+            took_part = all(
+                any(held.incarnation == life.incarnation for held in merge.contributions)
+                for merge in newest.values()
+            )
+            if not (took_part and life.ended):
+                continue
+            # Under a budget, a learner is told to end while its last rounds are still unmerged.
+            early = USUAL_ROUNDS * self.round * churn.steps / churn.budget if churn.budget else 0
+            assert life.position >= churn.steps - early, f"{machine.name} ends at {life.position}"
+            if life.together or (self.slowest_s <= THIN_S and not life.cut_until):
+                for fragment, own in enumerate(life.toy.theta):
+                    came = life.core.came_last.get(fragment) if life.together else None
+                    has = sum(came.values()) if came else own
+                    assert torch.equal(has, final[fragment]), f"{machine.name} lacks final weights"
