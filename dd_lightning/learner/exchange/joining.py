@@ -20,7 +20,7 @@ from dd_lightning.learner.attachment import Attachment
 from dd_lightning.learner.checks.ranks import require_same_tensors
 from dd_lightning.learner.comm import Runtime, SocketRuntime
 from dd_lightning.learner.data.slots import check_promise, wanted_slot
-from dd_lightning.learner.errors import CannotTakePart, CheckpointRefused
+from dd_lightning.learner.errors import CheckpointRefused
 from dd_lightning.learner.exchange import saved_weights
 from dd_lightning.learner.exchange.meaning import meaning_of, tokenizer_of
 from dd_lightning.learner.group import Group
