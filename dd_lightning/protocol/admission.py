@@ -143,8 +143,9 @@ class Admission:
 
     def _other_run(self, message: Join) -> str:
         return (
-            f"it belongs to run {message.run_id}, this is run {self.run.run_id}. To go on with its "
-            "run, start the syncer with --resume: on that run's folder, with --mirror URL, or with "
+            f"it belongs to run {message.run_id}, this is run {self.run.run_id}. To join this one, "
+            "start it anew, with another folder for its checkpoints. To go on with its run, start "
+            "the syncer with --resume: on that run's folder, with --mirror URL, or with "
             "--from-learners"
         )
 

@@ -407,9 +407,9 @@ class SyncerCore:
                 self.run.warn_once(
                     "same batches",
                     f"learners {other.learner} and {member.learner} train on the same batches, so "
-                    "one of them adds nothing. Add dd_lightning.data_slot().index to the seed of a "
-                    'loader that shuffles, or give each learner a part: data="shard", with '
-                    "learner.prepare(loader) in a plain loop",
+                    'one of them adds nothing. Give each learner a part: data="shard", with '
+                    "learner.prepare(loader) in a plain loop. Or add "
+                    "dd_lightning.data_slot().index to a seed that sets only the loader's order",
                 )
 
     def _finish(self, member: Member, message: Finish, _: Any, now: float) -> None:
@@ -474,7 +474,8 @@ class SyncerCore:
             self.progress.reported(member, message, steps, now)
             if steps:
                 run.clock.furthest = max(run.clock.furthest, member.own_steps)
-                self.advice.compare_rate(member, message.rate, self.progress.speed.slack)
+                tolerance = self.progress.speed.tolerance(member)
+                self.advice.compare_rate(member, message.rate, tolerance)
                 run.loss_watch.reported(member)
                 run.learner_settings.stepped(member)
         if message.reloading:

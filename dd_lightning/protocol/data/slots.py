@@ -62,18 +62,32 @@ class DataSlots:
         self._promised.pop(join.learner, None)
         self._queue.pop(join.learner, None)
         if slot >= count:
-            run.warn_once(
-                f"shares {slot}",
-                f"learner {join.learner} was not planned, and all {count} data slots are taken: "
-                f"unless it has data of its own, it repeats that of slot {slot % count}. A run "
-                "that begins with a higher algorithm.max_learners keeps data for more learners",
-            )
+            self._say_that_it_shares(join.learner, slot)
         return True
+
+    def _say_that_it_shares(self, learner: str, slot: int) -> None:
+        run = self.run
+        count = run.config.num_data_slots
+        shares = f"unless it has data of its own, it repeats that of slot {slot % count}"
+        if run.attendance.is_added(learner):  # `add-site` has warned where that matters
+            run.note_once(f"learner {learner} was added beside {count} others: {shares}")
+            return
+        cause = (
+            "has lost its data slot to a newcomer"
+            if learner in run.generations
+            else "was not planned"
+        )
+        run.warn_once(
+            f"shares {slot}",
+            f"learner {learner} {cause}, and all {count} data slots are taken: {shares}. A run "
+            "that begins with a higher algorithm.max_learners keeps data for more learners",
+        )
 
     def retry_s(self, now: float) -> float:
         """Return for how long it is worth asking again, since a slot may become free; or 0."""
         config = self.run.config
         holders = [one for one, slot in self.run.slots.items() if slot < config.num_data_slots]
+        holders = [learner for learner in holders if not self._is_kept_for(learner, now)]
         waits = [at_s - now for at_s in map(self._free_from_s, holders) if at_s < math.inf]
         return max(0.0, *waits) + 2 * max(config.timeouts.rejoin, SILENT_S) if waits else 0.0
 
@@ -95,6 +109,20 @@ class DataSlots:
             return run.lost_at[learner] + timeouts.rejoin
         return member.reported_s
 
+    def _is_kept_for(self, learner: str, now: float) -> bool:
+        """Return whether a planned site is expected back, so that a newcomer shares data instead.
+
+        An evicted site needs its slot, and the position in it, to go on where it was.
+        """
+        run = self.run
+        may_share = run.config.algorithm.max_learners is None
+        is_done = learner in run.revoked or learner in run.finished_learners
+        if is_done or not (may_share and learner in run.config.planned):
+            return False
+        member = run.members.get(learner)
+        left_s = run.first_join_s if member is None else member.reported_s
+        return now < left_s + run.config.timeouts.rejoin
+
     def _free_one(self, slots: range, newcomer: str, now: float, ahead: int = 0) -> None:
         """If all of these slots are taken, free that of the learner which is gone longest,
         provided that enough are left for the newcomers ahead."""
@@ -103,6 +131,7 @@ class DataSlots:
             return
         holders = [learner for learner, slot in run.slots.items() if slot in slots]
         gone = [learner for learner in holders if self._free_from_s(learner) <= now]
+        gone = [learner for learner in gone if not self._is_kept_for(learner, now)]
         if len(gone) > ahead:
             self._release(min(gone, key=self._free_from_s))
 

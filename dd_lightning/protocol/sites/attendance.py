@@ -21,6 +21,7 @@ from dd_lightning.protocol.sites.site_states import (
     REFUSED,
     REVOKED,
     STARTING,
+    STOPPED,
     UNREACHABLE,
 )
 
@@ -38,6 +39,7 @@ PHRASES = {
 }
 # What follows from a state says less than the state itself, and so does not replace it.
 CONSEQUENCES = {CRASHED: (STARTING, UNREACHABLE), REFUSED: (CRASHED, UNREACHABLE)}
+SIGNS_OF_LIFE = (QUEUED, STARTING, CRASHED, REFUSED)  # a site in such a state is not gone for good
 REVOKE = "dd-lightning keys revoke --dir RUN/keys --learner"
 REVIEW_EVERY_S = 1.0
 NOTABLE_SHARE = 0.1  # of a run's steps or tokens; to miss less is routine
@@ -70,7 +72,7 @@ class Attendance:
     def __init__(self, run: AttendedRun) -> None:
         self.run = run
         self._absences: dict[str, Absence] = run.by_learner({})
-        self._since_s: dict[str, float] = run.by_learner({})  # of those that left during this start
+        self._since_s: dict[str, float] = run.by_learner({})  # of absences that began in this start
         self._had_key: dict[str, None] = run.by_learner({})  # whom the allow-list has ever named
         self._crashed_at: dict[str, int] = run.by_learner({})  # steps of those still connected
         self._warned: set[str] = set()
@@ -106,6 +108,11 @@ class Attendance:
         has_trained = name in self.run.generations or self.run.sizes.share_of(name) is not None
         return self._absences.get(name, Absence(NOT_BACK if has_trained else NOT_JOINED))
 
+    def is_added(self, name: str) -> bool:
+        """Return whether the operator has given this learner a key beside the planned ones."""
+        planned = self.run.config.planned
+        return bool(planned) and name not in planned and name in self._had_key
+
     def _is_present(self, name: str) -> bool:
         return name in self.run.members and self.run.members[name].live
 
@@ -120,7 +127,8 @@ class Attendance:
         self._crashed_at.pop(name, None)
         self.run.revoked.discard(name)
         if name in self._warned:
-            self._end_warning(name, f"learner {name} is back")
+            has_trained = self.run.members[name].generation > 1
+            self._end_warning(name, f"learner {name} {'is back' if has_trained else 'has joined'}")
 
     def left(self, member: Member, cause: str, now: float) -> None:
         """Note the end of a generation, unless the site has already said more about it."""
@@ -138,12 +146,19 @@ class Attendance:
         # Word of a crash may come before the connection closes, or before a new key is noticed.
         if state != CRASHED and (name not in self.names() or self._is_present(name)):
             return
-        if state not in CONSEQUENCES.get(self._absence(name).state, ()):
-            self._absences[name] = Absence(state, reason)
-            if state == CRASHED:
-                self._warn(name, self._describe(name, name in self._needed()))
-            if self._is_present(name):
-                self._crashed_at[name] = self.run.members[name].step
+        before = self._absence(name)
+        if state in CONSEQUENCES.get(before.state, ()):
+            return
+        self._absences[name] = Absence(state, reason)
+        if reason == STOPPED and before.reason != STOPPED:
+            self._end_warning(name)
+            self.run.note(f"learner {name} has left {STOPPED}")
+        elif state == CRASHED:
+            if name in self._warned and before.state != CRASHED:  # the warning lacked the cause
+                self.run.note(f"learner {name} {PHRASES[state]} ({reason})")
+            self._warn(name, self._describe(name, name in self._needed()))
+        if self._is_present(name):
+            self._crashed_at[name] = self.run.members[name].step
 
     def follow_keys(self, allowed: Collection[str], now: float) -> None:
         """Take the learners that the allow-list names now.
@@ -151,6 +166,8 @@ class Attendance:
         A key need not bear its learner's name, so only a name that the list has lost is revoked.
         """
         run = self.run
+        for name in set(allowed) - self._had_key.keys() - set(run.config.planned):
+            self._since_s.setdefault(name, now)  # an added site is expected only from now on
         self._had_key |= dict.fromkeys([*run.config.planned, *allowed])
         names = self.names()
         for name in sorted(self._had_key.keys() - set(allowed)):
@@ -213,12 +230,14 @@ class Attendance:
         run = self.run
         if name in run.survivors.awaited:  # that wait has a warning of its own
             return False
-        state = self._absence(name).state
-        away_s = now - self._since_s.get(name, run.first_join_s)
+        state, reason = self._absence(name)
+        if reason == STOPPED or state == REVOKED:  # the operator knows
+            return False
+        away_s = now - max(self._since_s.get(name, 0.0), run.first_join_s)
         if state == LOST and name in self._since_s:  # a connection that only broke is back sooner
             return away_s >= run.config.timeouts.lease
         is_missed = is_needed or self._may_be_needed(name)
-        is_routine = state in (QUEUED, STARTING, LEFT, REVOKED) and not is_missed
+        is_routine = state in (QUEUED, STARTING, LEFT) and not is_missed
         return away_s >= run.config.timeouts.start and not (is_routine or run.is_done)
 
     def _describe(self, name: str, is_needed: bool) -> str:
@@ -233,8 +252,9 @@ class Attendance:
                 ". Its size is unknown, so the schedule does not wait for it. If it brings most of "
                 "the tokens, stop the run until it can train"
             )
-        text += ". Look at its job and its log"
-        if name in self._had_key:
+        if reason != STOPPED:
+            text += ". Look at its job and its log"
+        if name in self._had_key and state not in SIGNS_OF_LIFE:
             text += f". If it is gone for good: {REVOKE} {shlex.quote(name)}"
         return text
 

@@ -1,0 +1,73 @@
+"""An operator's own act gives no warning, and an added site takes nothing from an evicted one."""
+
+import pytest
+
+from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.sites.site_states import CRASHED, LEFT, STOPPED
+from tests.scripted_core import ScriptedCore
+
+pytestmark = pytest.mark.unit
+PLANNED = ("0", "1", "2")
+
+
+def old_run():
+    """Return a run of three sites that is older than `timeouts.start`."""
+    core = ScriptedCore(3, {"planned": list(PLANNED)}).started(*PLANNED)
+    core.core.run.attendance.follow_keys(PLANNED, core.now)
+    train(core, 2, *PLANNED)
+    return core
+
+
+def train(core, starts, *learners):
+    core.advance(starts * core.config.timeouts.start, learners)
+
+
+def said(core, kind):
+    return [row["text"] for row in core.events(kind) if "learner " in row["text"]]
+
+
+def leave(core, learner):
+    core.receive(learner, msg.Goodbye(generation=1, reason="Terminated"))
+
+
+def test_an_added_site_has_the_whole_time_to_come():
+    core = old_run()
+    core.core.run.attendance.follow_keys([*PLANNED, "7"], core.now)
+    train(core, 0.9, *PLANNED)
+    assert said(core, "warning") == []
+    train(core, 0.2, *PLANNED)
+    (warning,) = said(core, "warning")
+    assert warning.startswith("learner 7 has not joined yet")
+    core.join("7")
+    assert "learner 7 has joined" in said(core, "note") and said(core, "warning") == [warning]
+
+
+def test_stopped_sites_are_notes_even_if_the_run_is_unwell_without_them():
+    core = old_run()
+    for learner in "12":
+        leave(core, learner)
+        for _ in range(2):  # a report may come twice
+            core.core.run.attendance.explain(learner, LEFT, STOPPED)
+    train(core, 2, "0")
+    assert said(core, "warning") == []
+    assert said(core, "note") == [f"learner {name} has left by `join --stop`" for name in "12"]
+
+
+def test_a_site_that_reports_a_crash_is_not_offered_for_revoking():
+    core = old_run()
+    core.core.run.attendance.explain("1", CRASHED, "out of memory")
+    core.carry_out()
+    (warning,) = said(core, "warning")
+    assert "out of memory" in warning and "revoke" not in warning
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_an_evicted_site_keeps_its_data_until_its_key_is_revoked(is_revoked):
+    core = old_run()
+    run = core.core.run
+    slot = run.slots["1"]
+    leave(core, "1")
+    run.attendance.follow_keys({*PLANNED, "7"} - ({"1"} if is_revoked else set()), core.now)
+    core.join("7")
+    assert run.slots.get("7" if is_revoked else "1") == slot
+    assert core.sent("7", msg.Welcome) and said(core, "warning") == []
