@@ -50,6 +50,9 @@ from dd_lightning.protocol.run_state import SyncerPlugin
 # --------------------------------------------------------------------- the pieces
 
 CHUNK_BYTES = 1 << 20  # a contribution waits for one chunk at most, so it is small
+LARGE_CHUNK_BYTES = 8 << 20  # on good links: the transport spreads it over all eight connections
+OLD_RELEASES = ("0.7.", "0.8.")  # which take only small chunks
+LEAST_LARGE_WINDOW = 4
 CHUNK_PARTS = 256  # of one chunk; bounds the header
 WINDOW = 8  # chunks that a donor may be ahead of the acknowledgements
 LARGEST_WINDOW = 64  # of a large model: 2 Gbit/s over two round trips of 130 ms
@@ -218,7 +221,7 @@ class Assembly:
         if message.chunk != self.chunks:
             raise TransferError(f"chunk {message.chunk} came instead of {self.chunks}")
         data = memoryview(data)
-        if data.nbytes != message.payload.num_bytes or data.nbytes > CHUNK_BYTES:
+        if data.nbytes != message.payload.num_bytes or data.nbytes > LARGE_CHUNK_BYTES:
             raise TransferError(f"{data.nbytes} bytes came, {message.payload.num_bytes} announced")
         if checksum(data) != message.payload.digest:
             raise TransferError("a chunk's checksum does not hold")
@@ -271,6 +274,7 @@ class StateLink(LinkPlugin):
         self._source: StateSource | None = None
         self._asked = (0, 0)  # transfer, chunks allowed: may come before the copy is there
         self._chunk_bytes = CHUNK_BYTES
+        self._asked_bytes = 0  # as in `DonateState`
 
     def joining(self, join: Join, first: Join) -> Join:
         if not self.wants_state:
@@ -304,6 +308,7 @@ class StateLink(LinkPlugin):
         is_new = message.transfer != self._asked[0]
         upto = message.upto if is_new else max(message.upto, self._asked[1])
         self._asked = (message.transfer, upto)
+        self._asked_bytes = min(message.chunk_bytes, LARGE_CHUNK_BYTES)
         if self._source is not None and self._source.transfer == message.transfer:
             self._source.allow(upto)
         return is_new
@@ -312,8 +317,8 @@ class StateLink(LinkPlugin):
         """The copy is there."""
         transfer, upto = self._asked
         if source.transfer == transfer:  # else it is wanted no longer
-            if self._chunk_bytes < CHUNK_BYTES:
-                source.split(self._chunk_bytes)
+            if (chunk_bytes := self._asked_bytes or self._chunk_bytes) != CHUNK_BYTES:
+                source.split(chunk_bytes)
             source.allow(upto)
             self._source = source
 
@@ -352,6 +357,7 @@ class Transfer:
     donor: Member
     relayed: int = 0  # chunks
     acknowledged: int = 0
+    chunk_bytes: int = CHUNK_BYTES
 
 
 @dataclass(slots=True)
@@ -414,11 +420,12 @@ class Donations(SyncerPlugin):
             self._say_over(donor, message.transfer, "nobody waits for it")
             return
         waiting, transfer = found
-        beyond = message.chunk >= transfer.acknowledged + self.window
+        beyond = message.chunk >= transfer.acknowledged + self._window_of(transfer)
         if message.chunk != transfer.relayed or beyond:
             return
         transfer.relayed += 1
         waiting.since_s = now
+        donor.donated_until_s = now
         relayed = replace(message, generation=waiting.member.generation)
         self.run.actions.append(RelayState(waiting.member.session, relayed, payload))
 
@@ -476,6 +483,27 @@ class Donations(SyncerPlugin):
         chunks = min(max(4 * max(self.run.elements) // CHUNK_BYTES, WINDOW), LARGEST_WINDOW)
         return max(2, chunks // STAND_IN_CHUNKS) if self.run.config.stands_for else chunks
 
+    def _window_of(self, transfer: Transfer) -> int:
+        """Return `window` in the chunks of this transfer."""
+        if transfer.chunk_bytes == CHUNK_BYTES:
+            return self.window
+        return max(LEAST_LARGE_WINDOW, self.window * CHUNK_BYTES // transfer.chunk_bytes)
+
+    def _chunk_bytes(self, donor: Member, receiver: Member) -> int:
+        """Return the size of a new transfer's chunks: at most that of a float32 fragment.
+
+        A small chunk travels on one connection, which gets only a part of a long link. A large one
+        would make a thin link's contributions wait.
+        """
+        run = self.run
+        links = run.links
+        releases = (donor.join.release, receiver.join.release)
+        is_old = any(not release or release.startswith(OLD_RELEASES) for release in releases)
+        is_thin = links.is_thin(links.of(donor).up) or links.is_thin(links.of(receiver).down)
+        if is_old or is_thin or run.config.stands_for:
+            return CHUNK_BYTES
+        return min(max(1, 4 * max(run.elements) // CHUNK_BYTES) * CHUNK_BYTES, LARGE_CHUNK_BYTES)
+
     def _patience_s(self, waiting: Receiver) -> float:
         """Return for how long a transfer may make no progress.
 
@@ -486,6 +514,7 @@ class Donations(SyncerPlugin):
         patience_s = max(run.config.timeouts.donor, 3 * (median_step(run.training) or 0.0))
         if transfer is None or transfer.relayed == transfer.acknowledged:
             return patience_s
+        patience_s *= transfer.chunk_bytes // CHUNK_BYTES  # the receiver's link may be unmeasured
         return patience_s + run.links.of(waiting.member).down.seconds(cost(WHOLE_BITS))
 
     def close(self) -> None:
@@ -513,7 +542,9 @@ class Donations(SyncerPlugin):
             number = next(self._numbers)
             count = self._given.get(chosen.learner, (0, 0))[0]
             self._given[chosen.learner] = (count + 1, number)
-            waiting.transfer = Transfer(number, chosen)
+            waiting.transfer = Transfer(
+                number, chosen, chunk_bytes=self._chunk_bytes(chosen, waiting.member)
+            )
             waiting.since_s = now
             self._ask(waiting.transfer)
         elif able:
@@ -548,8 +579,13 @@ class Donations(SyncerPlugin):
         return may_fit and (member.state == PAUSED or begins)
 
     def _ask(self, transfer: Transfer) -> None:
-        donor, upto = transfer.donor, transfer.acknowledged + self.window
-        message = DonateState(generation=donor.generation, transfer=transfer.number, upto=upto)
+        donor = transfer.donor
+        message = DonateState(
+            generation=donor.generation,
+            transfer=transfer.number,
+            upto=transfer.acknowledged + self._window_of(transfer),
+            chunk_bytes=0 if transfer.chunk_bytes == CHUNK_BYTES else transfer.chunk_bytes,
+        )
         self.run.say(donor.session, message)
 
     @staticmethod

@@ -157,6 +157,7 @@ class Member:
     took_part: deque[bool] = field(default_factory=deque)  # in the rounds that asked it
     rejected_in_a_row: int = 0  # deprecated, without effect
     given_up: int = 0  # rounds in a row that did not wait for it any longer
+    donated_until_s: float = -math.inf  # till then its uploads queued behind its optimizer's state
     last_error: str = ""
     stalled: str = ""  # why none of its work has been merged for long, if so
     # what it holds and gets

@@ -801,12 +801,13 @@ class StateFailed(OfGeneration):
     reason: Annotated[str, msgspec.Meta(max_length=1000)]
 
 
-class DonateState(OfGeneration):
+class DonateState(OfGeneration, omit_defaults=True):
     """To the donor: send the chunks of `transfer` below `upto`. The first one asks for the copy of
     the state at the next step boundary; `upto` grows as the receiver acknowledges."""
 
     transfer: int
     upto: int
+    chunk_bytes: Count = 0  # of the largest chunk; 0: 1 MiB, the only size that 0.8.0 knows
 
 
 class StateComing(OfGeneration):

@@ -214,6 +214,8 @@ class Links:
         size = self.size(header.fragment, WHOLE_BITS if is_whole else header.bits or self.full.bits)
         link = self.of(member)
         began_s = asked_s + header.boundary_wait_s
+        if began_s < member.donated_until_s:  # that says nothing of what the link can carry
+            return
         self.timed(member, link.up, size, began_s, now)
         if header.bits == link.up.allowance.bits:
             excess_s = now - began_s - self.travel_s(member) - self.step_s / 2
