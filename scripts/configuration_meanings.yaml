@@ -7,8 +7,8 @@ network.links.PAIR.down_mbit_s: The bandwidth from the syncer to a learner.
 network.links.PAIR.jitter_ms: Each chunk gets a half-normal extra delay of this scale, but keeps its order.
 network.links.PAIR.loss: This share of the packets is lost. What that costs depends on `tcp`.
 network.links.PAIR.slow_start: Whether a connection begins with ten packets. Under `reno` and `cubic`, it also does after an idle time.
-network.links.PAIR.tcp: The congestion control is `cubic`, `reno` or `bbr`. With `none`, there is no window and no slow start.
-network.links.PAIR.window_mib: The largest TCP window. Measured pairs of cloud regions have 24 to 27 MiB.
+network.links.PAIR.tcp: The congestion control is `bbr`, as learners take it where the kernel allows, or `cubic` or `reno`. With `none`, there is no window and no slow start.
+network.links.PAIR.window_mib: The largest TCP window, of a payload's connections together. Measured pairs of cloud regions have 24 to 27 MiB.
 
 study.arms: Named groups of settings, to which the experiment's own file can refer.
 study.arm: The name of the chosen group in `study.arms`.

@@ -342,7 +342,6 @@ class LinkPath:
         Call it in the order of time: a chunk of tomorrow would keep the shared pipe until then.
         Chunks arrive in order, and never in an outage.
         """
-        self.expect(num_bytes)
         begin = max(now, self._window.free_at)
         left = self._window.send(now, num_bytes)
         if not self._overtakes:

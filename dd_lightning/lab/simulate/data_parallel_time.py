@@ -47,6 +47,8 @@ from dd_lightning.records import SCHEMA, TapeWriter
 from dd_lightning.syncer import package_versions, without_paths
 
 INFINITY = float("inf")
+# To each peer on AWS, where NCCL opens the most: NCCL_SOCKET_NTHREADS=2, NCCL_NSOCKS_PERTHREAD=8.
+NCCL_CONNECTIONS = 16
 
 
 # -------------------------------------------------------------------------------------------------
@@ -166,7 +168,10 @@ class Ring:
                 profile, syncer_region=other, learner_regions=(region,), syncer_mbit_s=None
             )
             faults = PathFaults(between.link(region), region, 0.0, Random(f"{seed}:faults"))
-            edge.append((LinkModel(between, seed).path(region, way, faults), faults))
+            path = LinkModel(between, seed).path(region, way, faults)
+            if (learners_connections := profile.connections or 1) > 1:
+                path.widen(NCCL_CONNECTIONS, NCCL_CONNECTIONS / learners_connections)
+            edge.append((path, faults))
         return edge
 
 
