@@ -64,6 +64,6 @@ insecure: With `true`, other machines may connect without keys or encryption.
 advertise: Learners connect to the syncer's second port directly, at this host.
 run_id: The name of the run. If it is empty, a random one is made.
 shard: Which of several syncers this is, counted from 0, so `1/3` is the second of three.
-other_shards: The addresses of the other syncers, for learners that know only the first.
+other_shards: The addresses of the other syncers, for the first one and for learners that know only that.
 planned: The names of the expected learners, so that `status` can say who is missing.
 gpu_memory_gb: The memory of the run's smallest GPU, to which `algorithm.fragments=auto` fits the fragments. `null` takes the first learner's.

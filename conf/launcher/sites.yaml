@@ -12,6 +12,9 @@ listen: null
 # The `tcp://HOST:PORT` to which sites connect. `null` means this machine's name, with the port of
 # `launcher.listen`.
 address: null
+# With `syncers=N`, the `tcp://HOST:PORT` of each syncer after the first, if they are to run on other
+# machines. Each gets a file for `dd-lightning join`. `null` means that all run here.
+other_syncers: null
 keys: true  # Whether all connections are encrypted, with keys that are made in the run's folder.
 # If nobody trains, the run waits this many seconds for learners that are queued or offline.
 queue_s: 3600.0

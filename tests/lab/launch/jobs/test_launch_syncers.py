@@ -133,7 +133,7 @@ def test_a_further_syncer_joins_from_another_machine_with_its_one_file(tmp_path)
             "--sites=oslo",
             "--folder=run",
             "syncers=2",
-            f"++launcher.other_syncers=['{address}']",
+            f"launcher.other_syncers=['{address}']",
         )
         home = start(tmp_path, "dd-lightning", "run", *words, LOOPBACK, "train.py")
         home.until((sites / "oslo.site").exists)

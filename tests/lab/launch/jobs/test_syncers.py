@@ -43,9 +43,7 @@ def test_what_cannot_work_is_refused(words):
 
 def test_a_site_that_dials_the_first_syncer_elsewhere_keeps_the_other_machines(tmp_path):
     sites = {"oslo": {}, "rome": {"address": "tcp://gate.example:443"}}
-    files = write_run(
-        tmp_path, sites, "syncers=2", "++launcher.other_syncers=['tcp://b.example:7']"
-    )
+    files = write_run(tmp_path, sites, "syncers=2", "launcher.other_syncers=['tcp://b.example:7']")
     assert files["oslo"].address == "tcp://home.example:29400,tcp://b.example:7"
     assert files["rome"].address == "tcp://gate.example:443,tcp://b.example:7"
     assert "other_syncers" not in files["oslo"].settings["launcher"]  # older sites refuse the key
