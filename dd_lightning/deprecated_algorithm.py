@@ -71,7 +71,8 @@ def check_int(
     name: str, value: Any, minimum: int, maximum: int | None = None, fix: str = ""
 ) -> int:
     is_integer = isinstance(value, numbers.Integral) and not isinstance(value, bool)
-    if not is_integer or value < minimum or (maximum is not None and value > maximum):
+    is_in_range = is_integer and value >= minimum and (maximum is None or value <= maximum)
+    if not is_in_range:
         upto = "" if maximum is None else f" to {maximum}"
         raise refuse(name, value, f"an integer from {minimum}{upto}", fix)
     return int(value)

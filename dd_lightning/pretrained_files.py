@@ -61,7 +61,8 @@ def _pack(module: nn.Module, tokenizer: Any, folder: Path) -> bytes:
     if not files and not rows:
         return b""
     left_out = sorted(name for name in files if not _is_allowed(name))
-    with zipfile.ZipFile(data := io.BytesIO(), "w", zipfile.ZIP_DEFLATED) as archive:
+    data = io.BytesIO()
+    with zipfile.ZipFile(data, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr(INDEX, json.dumps({"folders": folders, "left_out": left_out}))
         archive.writestr(ROWS, save(rows))
         for name in sorted(files.keys() - left_out):

@@ -86,14 +86,13 @@ class TrainedState:
         def inside(names: Iterable[str]) -> dict[str, str]:
             return {name.removeprefix(prefix): name for name in names if name.startswith(prefix)}
 
+        records = {}
+        for short, name in inside(self.records).items():
+            record = self.records[name]
+            records[short] = replace(record, same_as=record.same_as.removeprefix(prefix))
         return TrainedState(
             {short: self.tensors[name] for short, name in inside(self.tensors).items()},
-            {
-                short: replace(
-                    record := self.records[name], same_as=record.same_as.removeprefix(prefix)
-                )
-                for short, name in inside(self.records).items()
-            },
+            records,
             set(inside(self.required)),
             set(inside(self.lacking)),
             self.warnings,

@@ -110,9 +110,11 @@ def rehearse(
     }
     yield _bounded("device", lambda: check_device(rank), timeout_s)
     yield _bounded("shared memory", lambda: check_shared_memory(SHARED_MEMORY, has_gpus), timeout_s)
-    yield (found := _bounded("collectives", lambda: check_collectives(rank, timeout_s), timeout_s))
+    found = _bounded("collectives", lambda: check_collectives(rank, timeout_s), timeout_s)
+    yield found
     for name, check in together.items() if found.works else ():
-        yield (found := _bounded(name, functools.partial(on_device, check), timeout_s))
+        found = _bounded(name, functools.partial(on_device, check), timeout_s)
+        yield found
         if found.hangs:  # the ranks are out of step
             break
     if dist.is_initialized() and not found.hangs:

@@ -208,7 +208,8 @@ class Places:
         self._which(_read(folder, name))  # it may ask the syncer, which nobody is to wait for
         try:
             with _changing(folder, name) as runs:
-                writers = runs.pop(run := self._which(runs), [])
+                run = self._which(runs)
+                writers = runs.pop(run, [])
                 is_new = self._own not in writers
                 if is_new:
                     writers = [*writers, self._own]
@@ -291,7 +292,8 @@ def _read(folder: Path, name: str) -> Runs:
 @contextlib.contextmanager
 def _changing(folder: Path, name: str) -> Iterator[Runs]:
     with _locked(_mark(folder, name)) as file:
-        yield (runs := _read(folder, name))
+        runs = _read(folder, name)
+        yield runs
         lines = ["\t".join([run, *writers]) + "\n" for run, writers in runs.items()]
         file.writelines(lines[-MOST_RUNS:])
         file.truncate()

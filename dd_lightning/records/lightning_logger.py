@@ -54,7 +54,8 @@ def _class_and_arguments(own: Mapping[str, Any], where: str) -> tuple[Any, dict[
         allowed = "a class of Lightning's loggers"
         raise refuse(f"{where}.{TARGET}", own[TARGET], allowed, f"Here: {error}.") from error
     try:
-        (signature := inspect.signature(kind)).bind(**arguments)
+        signature = inspect.signature(kind)
+        signature.bind(**arguments)
     except TypeError as error:
         allowed = ", ".join(signature.parameters)
         raise SettingError(f"{where}: {error}; {kind.__name__} takes {allowed}.") from error
@@ -78,7 +79,8 @@ class LightningWriter:
         self._status = "finished"
         if key is None:
             self._logger.log_hyperparams(hparams_of(info.config))
-        self.key = "" if (version := self._logger.version) is None else str(version)
+        version = self._logger.version
+        self.key = "" if version is None else str(version)
 
     def write_points(self, points: Sequence[Point], at_s: float) -> None:
         for step, alike in groupby(points, lambda point: point.run_step):

@@ -136,7 +136,8 @@ def merged_share(status: Status, learner: str) -> float | None:
     """Return the share of all tokens of a learner that are merged; None if it has none."""
     own = (status.get("learners") or {}).get(learner) or {}
     merged, *others = (own.get(f"tokens_{kind}") or 0 for kind in ("merged", "lost", "pending"))
-    return merged / whole if (whole := merged + sum(others)) else None
+    whole = merged + sum(others)
+    return merged / whole if whole else None
 
 
 def _row(learner: Status) -> dict[str, Any]:

@@ -66,7 +66,9 @@ def loss_text(loss: float) -> str:
 
 def direction_of(name: str) -> bool | None:
     """Whether more is better of a built-in task's metric; None for any other."""
-    return True if MAXIMIZED.fullmatch(name) else False if MINIMIZED.fullmatch(name) else None
+    if MAXIMIZED.fullmatch(name):
+        return True
+    return False if MINIMIZED.fullmatch(name) else None
 
 
 def assumed_direction(name: str) -> bool | None:

@@ -42,7 +42,9 @@ class Contents:
     @property
     def run_id(self) -> str:
         """The run that the mirror belongs to; "" if it is empty."""
-        return self.copies[0].run_id if self.copies else self.started.run_id if self.started else ""
+        if self.copies:
+            return self.copies[0].run_id
+        return self.started.run_id if self.started else ""
 
 
 def is_superseded(folder: Path, mirrored: Contents) -> bool:

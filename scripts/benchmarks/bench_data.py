@@ -96,7 +96,8 @@ def jpegs(count: int, size: tuple[int, int] = (256, 256), kinds: int = 50) -> It
     images = []
     for _ in range(kinds):
         noise = draw.integers(0, 256, (size[1] // 8, size[0] // 8, 3), dtype=np.uint8)
-        Image.fromarray(noise).resize(size).save(encoded := io.BytesIO(), "JPEG", quality=80)
+        encoded = io.BytesIO()
+        Image.fromarray(noise).resize(size).save(encoded, "JPEG", quality=80)
         images.append(encoded.getvalue())
     return (images[n % kinds] + n.to_bytes(4) for n in range(count))
 
@@ -126,10 +127,12 @@ def served(folder: Path) -> Iterator[tuple[str, list[int]]]:
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            size = (path := folder / self.path[1:]).stat().st_size
+            path = folder / self.path[1:]
+            size = path.stat().st_size
             first, last = self.headers.get("Range", "bytes=0-")[6:].split("-")
             own = range(size)[int(first) : int(last or size) + 1]
-            asked.append(count := len(own) if self.command == "GET" else 0)
+            count = len(own) if self.command == "GET" else 0
+            asked.append(count)
             self.send_response(206)
             self.send_header("Content-Range", f"bytes {own.start}-{own.stop - 1}/{size}")
             self.send_header("Content-Length", str(len(own)))
@@ -211,7 +214,8 @@ def start(source: Path | str, tokenizer: Path, more_batches: int) -> tuple[float
     began_s = time.monotonic()
     began_cpu_s = time.process_time()
     began_mb = memory_mb("VmRSS")
-    next(batches := our_batches(source, model))
+    batches = our_batches(source, model)
+    next(batches)
     first = time.monotonic() - began_s, time.process_time() - began_cpu_s
     for _ in range(more_batches):
         next(batches)
@@ -362,7 +366,8 @@ def main() -> None:
     load = Tokenizer.from_file if options.tokenizer.endswith(".json") else Tokenizer.from_pretrained
     for benchmark in options.only:
         with tempfile.TemporaryDirectory() as name:
-            load(options.tokenizer).save(str(tokenizer := Path(name, "tokenizer.json")))
+            tokenizer = Path(name, "tokenizer.json")
+            load(options.tokenizer).save(str(tokenizer))
             BENCHMARKS[benchmark](Path(name), tokenizer, options)
 
 

@@ -54,7 +54,8 @@ class StandIn(transfers.Accelerator):
     def host_memory(self, num_bytes: int) -> Tensor:
         free = self._free[num_bytes]
         block = free.pop() if free else np.empty(num_bytes, np.uint8)
-        weakref.finalize(used := block[:], free.append, block)
+        used = block[:]
+        weakref.finalize(used, free.append, block)
         return torch.from_numpy(used)
 
     def send(self, flat: Tensor) -> tuple[Tensor, Any]:

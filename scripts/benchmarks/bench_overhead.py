@@ -243,7 +243,8 @@ class Overhead:
 
     def _train(self, steps: int, syncer: str | None, stepped: Callable[[], None]) -> None:
         if self._loop in LOOPS:
-            add_frozen(model := LanguageModel(), self._frozen)
+            model = LanguageModel()
+            add_frozen(model, self._frozen)
             size = self._values["task"]["data"]["batch_size"]
             LOOPS[self._loop](model, steps + self._warm_up, size, syncer, stepped)
             return

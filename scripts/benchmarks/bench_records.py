@@ -119,7 +119,8 @@ def main() -> None:
     fleet = FleetRows(options.sites, FRAGMENTS, REPLACE_EVERY, REMEMBERED)
     ages = options.rounds, 10 * options.rounds
     with tempfile.TemporaryDirectory() as folder:
-        (run := Path(folder) / "run").mkdir()
+        run = Path(folder) / "run"
+        run.mkdir()
         append(run, fleet.start())
         young, old = (measure(run, fleet, rounds, options.repeats) for rounds in ages)
     print(f"| | {ages[0]:,} rounds | {ages[1]:,} rounds | ratio |\n|---|---|---|---|")

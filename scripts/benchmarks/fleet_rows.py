@@ -88,7 +88,8 @@ class FleetRows:
         yield self._row("state", machine, state="training")
 
     def _replace(self) -> Iterator[Row]:
-        self.gone.append(machine := self.live.pop(0))
+        machine = self.live.pop(0)
+        self.gone.append(machine)
         yield self._stats(machine)
         yield self._row("dead", machine, cause="connection closed")
         for fragment, entry in enumerate(machine.ledger()):

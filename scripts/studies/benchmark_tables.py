@@ -97,7 +97,9 @@ def verdict(losses: pd.Series, others: pd.Series) -> str:
     other = Spread.of(others)
     if own is None or other is None:
         return NOT_RUN
-    return "tie" if is_tie(own, other) else "lower" if own.mean < other.mean else "higher"
+    if is_tie(own, other):
+        return "tie"
+    return "lower" if own.mean < other.mean else "higher"
 
 
 def loss_table(file: Path) -> str:

@@ -139,7 +139,8 @@ def main() -> None:
     parser.add_argument("--publish", action="store_true", help="write the table into the manual")
     given = parser.parse_args()
     runs = PatchedRuns(given.folder / RESULTS.name, trains=not given.show)
-    print(text := table(runs, given.without, given.seeds))
+    text = table(runs, given.without, given.seeds)
+    print(text)
     if given.publish:
         publish({(PAGE, "heuristics"): text})
 

@@ -268,7 +268,8 @@ def write_texts(source: Path | None, folder: Path) -> None:
 def prepare(folder: Path, write: Callable[[Any, Path], None], source: Path | None) -> None:
     """Fill a folder unless it exists. It gets its name only when it is complete."""
     if not folder.exists():
-        (partial := folder.with_suffix(".partial")).mkdir(parents=True, exist_ok=True)
+        partial = folder.with_suffix(".partial")
+        partial.mkdir(parents=True, exist_ok=True)
         write(source, partial)
         partial.rename(folder)
 

@@ -66,7 +66,8 @@ def write_questions(folder: Path, photos: list[Image.Image], labels: list[int]) 
     rows = []
     draw = random.Random(0)
     for photo, label in zip(photos, labels, strict=True):
-        photo.save(png := io.BytesIO(), "PNG")
+        png = io.BytesIO()
+        photo.save(png, "PNG")
         texts = [
             {"user": question, "assistant": QUESTIONS[question][label], "source": "Fashion-MNIST"}
             for question in draw.sample(list(QUESTIONS), 2)

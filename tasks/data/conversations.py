@@ -112,7 +112,9 @@ def with_images(messages: Messages, count: int) -> Messages:
     if not (marks := len(image_parts(marked))):
         first = next(message for message in marked if message["role"] != "system")
         if first["role"] != "user" and count:
-            marked.insert(marked.index(first), first := {"role": "user", "content": []})
+            place = marked.index(first)
+            first = {"role": "user", "content": []}
+            marked.insert(place, first)
         first["content"][:0] = [{"type": "image"} for _ in range(count)]
     elif marks != count:
         raise BadSample("not as many images as <image> marks", f"{count} and {marks}")
@@ -215,7 +217,9 @@ def _messages(turn: Mapping[str, Any]) -> Messages:
 
 def _parts(content: Any) -> list[dict[str, Any]]:
     parts: list[dict[str, Any]] = []
-    for part in content if isinstance(content, list) else [] if content is None else [content]:
+    as_list = [] if content is None else [content]
+    given = content if isinstance(content, list) else as_list
+    for part in given:
         kind = part.get("type") if isinstance(part, Mapping) else None
         if isinstance(part, str | int | float) and part is content:
             parts.append({"type": "text", "text": str(part)})

@@ -87,7 +87,8 @@ def _list(
             splits = {str(name): urls for name, urls in builder.config.data_files.items()}
             roles = {name: role_of_words(name, beside_train=True) for name in splits}
             others = [name for name in splits if roles[name] not in (VALIDATION, TEST)]
-            wanted = split.split("+") if split else [TRAIN] if others[1:] else others
+            by_default = [TRAIN] if len(others) > 1 else others
+            wanted = split.split("+") if split else by_default
             if not set(wanted) <= set(splits):
                 raise SettingError(
                     f"{where}, whose splits are {', '.join(splits)}, not {split or TRAIN!r}: name "

@@ -255,7 +255,8 @@ class ImageFormats:
         image, targets = self._find_columns(row, IMAGE_COLUMNS, Unfit)
         check_split(file, row.get(_column(row, SPLIT, ()) or SPLIT))
         cell = row[image] if image else None
-        cells = cell if isinstance(cell, list) else [] if cell is None else [cell]
+        as_list = [] if cell is None else [cell]
+        cells = cell if isinstance(cell, list) else as_list
         if self.classes is None and (talk := self._conversation(row)):
             if row.get("video") or row.get("videos"):
                 raise BadSample("a conversation about a video")
@@ -294,7 +295,8 @@ class ImageFormats:
         is_optional = bool(targets) and targets[0].lower() in TURN_COLUMNS
         if targets and (image or (is_optional and not (self.image_column and error is UnfitFile))):
             return image, targets
-        what = "image" if targets else "caption" if self.classes is None else "label"
+        target = "caption" if self.classes is None else "label"
+        what = "image" if targets else target
         raise error(
             f"no column of {what}s",
             f"it has the columns {list(names)[:20]}: name the right one as task.data.{what}_column",

@@ -54,7 +54,8 @@ class OwnFiles:
         self._limit = _limit()
         size = 0
         for file in self.train + self.validation:
-            self._check_size(size := size + _size(file))
+            size += _size(file)
+            self._check_size(size)
         for role, found in (("train", self.train), ("validation", self.validation)):
             if found:
                 self.listed.sources.append(describe(role, self.path, found))

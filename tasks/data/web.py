@@ -189,7 +189,8 @@ class Download:
     def _reaches(self, position: int) -> bool:
         """Return whether the open response is the cheapest way to `position`."""
         ahead = position - self._position
-        if self._response is None or ahead < 0 or (self._end and position >= self._end):
+        is_outside_response = ahead < 0 or (self._end and position >= self._end)
+        if self._response is None or is_outside_response:
             return False
         return not self._ranges or ahead <= READ_THROUGH_BYTES
 

@@ -78,7 +78,8 @@ def read_mixture(value: Any, setting: str) -> list[Component]:
                 f"{setting} gives {path} the weight {weight!r}; allowed: numbers > 0"
             )
         subset: Any = entry.get("subset")
-        subsets = subset if _is_list(subset) else [] if subset is None else [subset]
+        as_list = [] if subset is None else [subset]
+        subsets = subset if _is_list(subset) else as_list
         split, revision = (str(entry.get(key) or "") or None for key in ("split", "revision"))
         found.append(
             Component(tuple(map(str, paths)), weight, tuple(map(str, subsets)), split, revision)

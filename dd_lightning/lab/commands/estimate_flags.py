@@ -17,7 +17,8 @@ from dd_lightning.lab.simulate.estimate_defaults import BATCH_TOKENS, DEFAULT_ME
 
 def money(text: str) -> float:
     """Read `2.5` or `$2.5`."""
-    return float(found[1] if (found := MONEY.fullmatch(text)) else text)
+    found = MONEY.fullmatch(text)
+    return float(found[1] if found else text)
 
 
 def make_parser() -> argparse.ArgumentParser:

@@ -249,7 +249,8 @@ class Planner:
         steps = self.steps or self._steps([site])
         algorithm = self.config_for(1, steps, site.gpus.memory_gb).algorithm
         for learner in (site.learner,) if site.learner else ("ddp", "fsdp2"):
-            machine = (site := replace(site, learner=learner)).machine
+            site = replace(site, learner=learner)
+            machine = site.machine
             frozen = site.work.frozen_parameters
             needed = training_bytes(self.parameters, frozen, machine, site.autocasts)
             needed += device_memory(algorithm, self.parameters, machine)[0]

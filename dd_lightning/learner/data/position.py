@@ -207,7 +207,8 @@ class DataPosition:
             self._begun[loader] = None
             return begin()
         last = self._begun.get(loader)
-        if last is not None and last.saved is not None and last.is_exhausted and not last.read:
+        was_empty = last is not None and last.is_exhausted and not last.read
+        if last is not None and last.saved is not None and was_empty:
             self.go_on_at(Place(last.start.number + 1, 0))  # it was shorter than its length
         length = length_of(loader)
         current = self._begun[loader] = Pass(Place(self._next_number(length), 0), length)

@@ -124,7 +124,8 @@ def _short(value: Any) -> str:
 
 def _number(text: str) -> float:
     """Parse a number so that 16.0 and 16 give the same value."""
-    return int(number) if (number := float(text)).is_integer() else number
+    number = float(text)
+    return int(number) if number.is_integer() else number
 
 
 def _digest(text: str) -> str:

@@ -104,7 +104,8 @@ class _Inputs(Pickler):
             return function.__module__, function.__qualname__
         code = function.__code__
         space = function.__globals__
-        self.names.update(names := list(names_in(code)))
+        names = list(names_in(code))
+        self.names.update(names)
         used = {name: space[name] for name in _globals_in(code) if name in space}
         imported = [sys.modules[name] for name in code.co_names if _is_project_module(name)]
         cells = [cell.cell_contents for cell in function.__closure__ or ()]
@@ -113,7 +114,8 @@ class _Inputs(Pickler):
 
 
 def _is_project_module(name: str) -> bool:
-    return isinstance(module := sys.modules.get(name), ModuleType) and is_of_project(module)
+    module = sys.modules.get(name)
+    return isinstance(module, ModuleType) and is_of_project(module)
 
 
 def _globals_in(code: CodeType) -> Iterator[str]:

@@ -42,7 +42,8 @@ def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group |
     named = (*module.named_parameters(), *module.named_buffers())
     sharded = {canonical_name(name): tensor for name, tensor in named if is_dtensor(tensor)}
     whole = {}
-    _require(records := _records(weights, group))
+    records = _records(weights, group)
+    _require(records)
     for record in records:
         name = record.name
         shape = record.shape

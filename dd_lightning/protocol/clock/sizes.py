@@ -144,7 +144,9 @@ class Sizes:
         """Return the tokens in one of the learner's steps, or the run's batch if unknown."""
         steps, tokens = max(map(member.work, range(len(member.versions))), default=(0, 0))
         known = self._sizes.get(member.data_slot)
-        return tokens / steps if steps and tokens else known.batch if known else self.batch
+        if steps and tokens:
+            return tokens / steps
+        return known.batch if known else self.batch
 
     def worth(self, tokens: float) -> float:
         """Return how far a step with so many tokens moves the run."""

@@ -72,7 +72,8 @@ def open_arrow(file: File, reading: Reading) -> Iterator[Chunks]:
 
 def _next_batch_bytes(stream: IO[bytes]) -> int:
     """Return the `bodyLength` of a stream's next message; pyarrow would read the body first."""
-    head = read_at(stream, start := stream.tell(), 256)[8:]
+    start = stream.tell()
+    head = read_at(stream, start, 256)[8:]
     stream.seek(start)
     try:  # the fourth field of a flatbuffer's root table
         (table,) = struct.unpack_from("<I", head)

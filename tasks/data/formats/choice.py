@@ -103,9 +103,8 @@ def without_side_files(files: Sequence[File], kind: str, account: Account) -> li
     is_tokenized = kind == TEXT and any(role_of(file, False) == TRAIN for file in tokens)
 
     def why(file: File) -> str | None:
-        if (file.url in cards and not (is_prose and "/" in file.name)) or _SIDE_FILE.search(
-            file.name
-        ):
+        is_card = file.url in cards and not (is_prose and "/" in file.name)
+        if is_card or _SIDE_FILE.search(file.name):
             return "describes the data"
         if not file.has_suffix(".tar") and _stem(file).removesuffix("_stats") in tars:
             return "describes the data"

@@ -55,16 +55,15 @@ def _open_image(file: File, reading: Reading) -> Iterator[Chunks]:
     yield Chunks(1, lambda chunk, part, offset=0: iter([record] * part.owns()(0)), is_checked=True)
 
 
-FORMATS = (
-    PLAIN := Format("plain text", (".txt", ".md", ".text", ".raw"), (TEXT,), open_plain, True),
-    JSON := Format("JSON", (".jsonl", ".json", ".ndjson"), (TEXT, CAPTIONS), open_json, True),
-    PARQUET := Format("Parquet", (".parquet",), (TEXT, CAPTIONS, CLASSES), open_parquet),
-    ARROW := Format("Arrow", (".arrow",), (TEXT, CAPTIONS, CLASSES), open_arrow),
-    CSV := Format("CSV", (".csv", ".tsv"), (TEXT, CAPTIONS), open_csv),
-    TOKENS := Format("token ids", (".bin", ".npy", ".ds"), (TEXT,), open_tokens),
-    TAR := Format("webdataset", (".tar", *PACKED_TARS), (CAPTIONS, CLASSES), open_tar),
-    IMAGE := Format("image files", IMAGE_SUFFIXES, (CAPTIONS, CLASSES), _open_image),
-)
+PLAIN = Format("plain text", (".txt", ".md", ".text", ".raw"), (TEXT,), open_plain, True)
+JSON = Format("JSON", (".jsonl", ".json", ".ndjson"), (TEXT, CAPTIONS), open_json, True)
+PARQUET = Format("Parquet", (".parquet",), (TEXT, CAPTIONS, CLASSES), open_parquet)
+ARROW = Format("Arrow", (".arrow",), (TEXT, CAPTIONS, CLASSES), open_arrow)
+CSV = Format("CSV", (".csv", ".tsv"), (TEXT, CAPTIONS), open_csv)
+TOKENS = Format("token ids", (".bin", ".npy", ".ds"), (TEXT,), open_tokens)
+TAR = Format("webdataset", (".tar", *PACKED_TARS), (CAPTIONS, CLASSES), open_tar)
+IMAGE = Format("image files", IMAGE_SUFFIXES, (CAPTIONS, CLASSES), _open_image)
+FORMATS = (PLAIN, JSON, PARQUET, ARROW, CSV, TOKENS, TAR, IMAGE)
 _BY_SUFFIX = {
     suffix + packed: candidate
     for candidate in FORMATS

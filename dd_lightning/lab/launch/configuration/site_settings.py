@@ -318,7 +318,8 @@ def _nested(pairs: Iterable[tuple[Any, Any]]) -> dict[str, Any]:
         elif key == "learner" and isinstance(value, str):
             value = {"name": value}
         elif key in ("price", "egress_price") and isinstance(value, str):
-            value = float(amount[1]) if (amount := MONEY.fullmatch(value)) else value
+            amount = MONEY.fullmatch(value)
+            value = float(amount[1]) if amount else value
         for part in reversed(str(key).split(".")):
             value = {part: value}
         nested = merged(nested, value)

@@ -71,7 +71,10 @@ class Restarts:
             return FINAL[code]
         how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code:d}"
         self._failed_starts = 0 if had_started else self._failed_starts + 1
-        self._alike = 0 if had_started else self._alike + 1 if code == self._code else 1
+        if had_started:
+            self._alike = 0
+        else:
+            self._alike = self._alike + 1 if code == self._code else 1
         self._code = code
         if self._alike >= CRASH_LOOP:
             return Decision(GIVE_UP, f"a crash loop: {CRASH_LOOP} starts in a row ended {how}")
