@@ -543,7 +543,8 @@ class Rounds:
                 round_.others_by_s = None
             self.close_if_ready(round_, now)
             deadline = round_.deadline
-            if round_.closed_s is None and deadline is not None and now >= deadline:
+            is_open = run.book.open.get(round_.fragment) is round_
+            if is_open and deadline is not None and now >= deadline:
                 self._close(round_, now)
 
     def _sends_at(self, asked: SentPull, member: Member, step: float) -> float:

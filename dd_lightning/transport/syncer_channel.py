@@ -541,7 +541,8 @@ class SyncerChannel:
         session = self._sessions.pop(name)
         for connection in session.connections.values():
             connection.session = None
-            self._closing.append((time.monotonic() + CLOSE_S, connection))
+            connection.opened_s = time.monotonic()  # else it would count as a silent stranger's
+            self._closing.append((connection.opened_s + CLOSE_S, connection))
         session.connections = {}
         session.payloads.end()
         self._ended[name] = session
