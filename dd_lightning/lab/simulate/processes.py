@@ -331,6 +331,11 @@ class VirtualSyncer(VirtualProcess):
         if isinstance(channel, FirstChannel):
             channel.outgoing = self.run.server.fragments.outgoing
 
+    def record_learners(self) -> None:
+        """Make the next row with each learner's loss and bytes due now."""
+        for member in self.run._core.run.live:
+            member.stats_s = float("-inf")
+
     def kill(self) -> None:
         if self.ended:
             return
