@@ -117,3 +117,13 @@ def test_a_finished_run_goes_on_with_the_script_s_new_arguments(tmp_path):
         rounds.append(summary["rounds"])
     assert summary["status"] == "finished" and rounds[1] > rounds[0]
     assert "tokens merged: " in done.stdout and "the model: dd-lightning export" in done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(TIMEOUT_S + 10)
+def test_learners_start_while_the_launcher_still_imports(tmp_path):
+    first_line = 'import os; print("has a syncer:", os.path.exists("run/syncer/ports.json"))\n'
+    (tmp_path / "train.py").write_text(first_line + SCRIPT)
+    assert run(tmp_path, "train.py", "48").returncode == 0
+    logs = [path.read_text() for path in tmp_path.glob("run/learners/*/learner.log")]
+    assert [log.count("has a syncer: False") for log in logs] == [1, 1]

@@ -388,6 +388,7 @@ class LocalHost:
 
     def end(self) -> list[str]:
         """End learners and evaluator, then the syncers with the proxy."""
+        self.starter.end_early_learners()
         first = dict(self.processes.children)
         last = [
             first.pop(role) for role in [*first] if role == PROXY or syncer_index(role) is not None

@@ -113,6 +113,7 @@ class ProcessStarter:
         self._settings, self._folder, self._interrupt = settings, folder, interrupt
         self._config = folder / CONFIG
         self._since_s = time.time()
+        self._early: dict[str, Child] = {}  # learners that run before `start` has asked for them
 
     def start(self, role: str, again: bool = False, nice: int = 0) -> Child:
         """Start the process of a role.
@@ -138,10 +139,7 @@ class ProcessStarter:
         """Be ready to start processes; then as `make_data`. A script makes its data itself."""
         task, threads = self._settings.experiment.task, self._settings.launcher.threads_per_process
         if self._settings.experiment.is_script:
-            self._forks = _fork_server(PRELOADED_BESIDE_SCRIPT, threads)
-            while not self._forks.is_ready(READY_POLL_S):  # Ctrl-C ends the launcher here
-                pass
-            self._deal_gpus()
+            self._prepare_beside_script(threads)
             return
         self._forks = _fork_server(PRELOADED, threads)
         log = self._folder / f"{PREPARE}.log"
@@ -160,6 +158,38 @@ class ProcessStarter:
             if early is not None:
                 early.kill()
         self._deal_gpus()
+
+    def _prepare_beside_script(self, threads: int) -> None:
+        """Let the script's learners import their libraries while the fork server does."""
+        self._forks = _fork_server(PRELOADED_BESIDE_SCRIPT, threads)
+        guessed_gpus = self._gpus
+        try:
+            if self._may_start_early:
+                for learner in self._settings.learner_ids:
+                    self._early[learner] = self.start_learner(learner)
+            while not self._forks.is_ready(READY_POLL_S):  # Ctrl-C ends the launcher here
+                pass
+            self._deal_gpus()
+        except BaseException:
+            self.end_early_learners()
+            raise
+        if self._gpus != guessed_gpus:  # torch finds other GPUs than the device files have shown
+            self.end_early_learners()
+
+    @property
+    def _may_start_early(self) -> bool:
+        """Whether the learners are scripts that will soon find their syncer in the run's folder."""
+        settings = self._settings
+        is_plain = settings.experiment.syncers == 1 and not (
+            settings.proxied or settings.faults.kinds
+        )
+        is_new = settings.resume is None  # a resumed syncer may load for longer than they wait
+        return settings.experiment.is_script and settings.launcher.is_local and is_new and is_plain
+
+    def end_early_learners(self) -> None:
+        """Kill the learners that began ahead of the syncer, unless `start` has taken them."""
+        while self._early:
+            self._early.popitem()[1].kill()
 
     def make_data(self) -> None:
         """Check the settings of the task's own classes, and make its data, however long it takes.
@@ -276,13 +306,17 @@ class ProcessStarter:
 
     def start_learner(self, learner: str) -> Child:
         """Start one learner, also again: it goes on from its newest checkpoint."""
+        if learner in self._early:
+            return self._early.pop(learner)
         settings, folder = self._settings, self._folder
         own, flags = folder / "learners" / learner, ["--learner", learner]
         cut = own / CUTS / f"{settings.cut}.ckpt"
         if settings.cut is not None and cut.exists() and not any(own.glob("checkpoints/*.ckpt")):
             flags += ["--checkpoint", str(cut)]
         command, environment = learner_command(settings.experiment, self._config, *flags)
-        address, key = self.address, key_file(folder / KEYS, LEARNER, learner)
+        # All starts of a learner get the same words, by which copies of a script know their run.
+        address = str(folder.absolute()) if self._may_start_early else self.address
+        key = key_file(folder / KEYS, LEARNER, learner)
         if settings.proxied:
             host = environment["DD_VIA"] = proxy_host(learner)
             address = ",".join(f"tcp://{host}:{port}" for port in self._ports())
