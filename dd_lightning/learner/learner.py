@@ -543,23 +543,33 @@ class Learner(Pacing):
         if loader is None:  # a checkpoint before version 6, or none
             loader = {"salted_at": self.first_step - self.start_step if self.own_steps else 0}
         is_new_process = self._earlier is None and not self.was_interrupted
-        earlier = Earlier(is_new_process, self.has_checkpoint, self.restored, loader)
+        steps = self.own_steps, session.steps
+        earlier = Earlier(is_new_process, self.has_checkpoint, self.restored, loader, steps)
         reported = self.welcome.data_position
         session.data_position = self._data.place(session.data_position, reported, earlier)
 
     def skip_batches(self, batches: int) -> None:
-        """Count batches that a restart has skipped as steps, if the loop ends by its own count.
+        """Count the batches that a restart has skipped as steps, so that the rates fit the data.
 
-        Its schedule then still ends with its data. Any other learner follows the run's step.
+        A learner that follows the run has been placed by the syncer already, unless its checkpoint
+        is only a few steps behind.
         """
         size = self.data_position.loader.batches_per_step
-        if self.bound == BY_STEPS or batches <= 0 or not size:
+        if batches <= 0 or not size or not self.has_checkpoint:
             return
         session = self._joined
+        steps = batches // size
+        if self.bound == BY_STEPS:
+            algorithm = session.config.algorithm
+            is_at_checkpoint = session.steps == self.own_steps + self.restored.get("start_step", 0)
+            is_near = is_at_checkpoint and steps <= algorithm.sync_every
+            if not (algorithm.shares_clock and is_near):
+                return
+            steps = min(steps, max(0, (self.max_steps or 0) - 1 - session.steps))
         for syncer in session.syncers:
-            syncer.start_step += batches // size
+            syncer.start_step += steps
         if self.group is not None and not self.group.leads:
-            session.steps += batches // size  # type: ignore[misc]
+            session.steps += steps  # type: ignore[misc]
 
     @quiet_on_sigterm()
     def show_global_weights(self) -> bool:
@@ -686,7 +696,7 @@ class Learner(Pacing):
         self._joined.copies.settle()
         if self._has_batches_to_count:
             self._has_batches_to_count = False
-            self.skip_batches(self.data_position.skipped_batches())
+            self.skip_batches(self.data_position.skipped_batches(self.bound == BY_STEPS))
         return self._watch.before_step(closure)
 
     @torch.compiler.disable

@@ -23,7 +23,11 @@ from dd_lightning.errors import report_error
 
 def parse(argv: list[str] | None) -> argparse.Namespace:
     parser = OneLineParser(prog="dd-lightning evaluate", description=__doc__)
-    parser.add_argument("model", type=Path, help="Give a run's folder, a checkpoint or an export.")
+    parser.add_argument(
+        "model",
+        type=Path,
+        help="Give a run's folder, a checkpoint, or an export of the whole module as one file.",
+    )
     parser.add_argument(
         "settings",
         nargs="*",

@@ -28,12 +28,14 @@ class Earlier(NamedTuple):
         has_ended: that training was another process's. This one still has its own loaders.
         restored: the learner's part of its checkpoint.
         loader: `DataPosition.state()` of that checkpoint.
+        steps: its own steps in that checkpoint, and the run's step at which it goes on.
     """
 
     has_ended: bool
     has_checkpoint: bool
     restored: Mapping[str, Any]
     loader: Mapping[str, Any]
+    steps: tuple[int, int]
 
 
 class LearnerData:
@@ -74,6 +76,7 @@ class LearnerData:
                 is_in_todays_batches=bool(options.batch_size and restored.get("batch_size")),
                 mark=restored.get(checkpoints.ORDER),
                 restore_first_process=self.streams.restore_first_process,
+                steps=earlier.steps,
             )
         self.position.begin(position, earlier.loader, restart)
         if self._adapter.restores_data and earlier.has_checkpoint:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import weakref
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
@@ -46,6 +46,7 @@ class Pass:
     ahead: int = 0
     read: int = 0
     batch_size: int = 0
+    counters: dict[str, int] = field(default_factory=dict)
     saved: Place | None = None
     is_exhausted: bool = False
     mark: Mark | None = None

@@ -10,7 +10,7 @@ import functools
 import math
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 import torch
@@ -22,6 +22,8 @@ from dd_lightning.learner.data.passes import Batches, Pass, Place, Stream
 from dd_lightning.learner.data.seeking import Mark, States
 from dd_lightning.learner.loaders import length_of, parts_of
 
+MOST_PARTS = 8  # samplers and nested data sets of a loader
+NO_PLACES = ("epoch", "seed", "rank", "replicas", "batch_size", "num_samples", "total_size")
 MOST_UNTRAINED = 256  # batches that a loop may prefetch before it trains on any
 
 
@@ -34,6 +36,7 @@ class Loader:
     batches_per_step: int = 0
     was_moved: bool = False  # by a restart, so the loop's own count no longer gives its place
     salted_at: int = 0  # the step that is mixed into its seeds
+    counters: dict[str, int] = field(default_factory=dict)  # `counters_of` it, when it was new
 
 
 @dataclass
@@ -44,6 +47,7 @@ class Restart:
         saved: the position in its checkpoint, or 0.
         position: the furthest position that it or the syncer knows.
         is_in_todays_batches: both are converted already, if the batch size has changed.
+        steps: its own steps in the checkpoint, and the run's step at which it goes on.
         restore_first_process: sets the global generators as its first process had them.
     """
 
@@ -54,11 +58,27 @@ class Restart:
     is_in_todays_batches: bool
     mark: Mark | None
     restore_first_process: Callable[[], None]
+    steps: tuple[int, ...] = ()
 
 
 def has_state(loader: Any) -> bool:
     """Return whether a loader or one of its samplers can save its place."""
     return any(hasattr(part, "load_state_dict") for part in parts_of(watched.base_of(loader)))
+
+
+def counters_of(loader: Any) -> dict[str, int]:
+    """Return the integer attributes of a loader's samplers and data sets, such as an offset."""
+    parts = list(parts_of(loader))[1:]
+    dataset = loader.dataset
+    while dataset is not None and len(parts) < MOST_PARTS:
+        parts.append(dataset)
+        dataset = getattr(dataset, "__dict__", {}).get("dataset")
+    return {
+        f"{type(part).__name__}.{name}": value
+        for part in parts
+        for name, value in getattr(part, "__dict__", {}).items()
+        if type(value) is int and not any(word in name for word in NO_PLACES)
+    }
 
 
 class DataPosition:
@@ -93,6 +113,7 @@ class DataPosition:
         self._begun: weakref.WeakKeyDictionary[Any, Pass | None] = weakref.WeakKeyDictionary()
         self._streams: weakref.WeakKeyDictionary[Any, Stream] = weakref.WeakKeyDictionary()
         self._origins: weakref.WeakKeyDictionary[Any, Mark] = weakref.WeakKeyDictionary()
+        self._counters: weakref.WeakKeyDictionary[Any, dict[str, int]] = weakref.WeakKeyDictionary()
         self._tried: weakref.WeakSet[Any] = weakref.WeakSet()
         self._read: dict[Pass, None] = {}  # the passes that were read since the last trained batch
         self._current: Pass | None = None  # that of the last trained batch
@@ -142,6 +163,7 @@ class DataPosition:
             watched.watch(base, self)
             self._ahead[base] = 0 if base is loader else 1
             self._ranks = ranks
+            self._counters.setdefault(base, counters_of(base))
             self.expect(loader)
 
     def expect(self, loader: Any) -> None:
@@ -186,10 +208,18 @@ class DataPosition:
             missing = expected - length + guarded("the sampler", 0, seeking.missing_batches, base)
             # A sampler that groups samples by their size may also miss its length, but not by much.
             offset = restart.saved % before * scale or known.offset
-            if offset and missing >= offset / 2:
+            is_shortened = offset and missing >= offset / 2
+            if is_shortened or self._has_moved_a_counter(base, restart):
                 self.leave_to_script()
                 return None
         return saved, self._target or known
+
+    def _has_moved_a_counter(self, loader: Any, restart: Restart) -> bool:
+        """Return whether the script has made a counter grow in proportion to its progress."""
+        now = counters_of(loader)
+        growths = [now.get(name, first) - first for name, first in self.loader.counters.items()]
+        units = [unit for unit in (restart.saved, *restart.steps) if unit]
+        return any(growth > 0 and growth % unit == 0 for growth in growths for unit in units)
 
     def go_on_at(self, place: Place) -> None:
         """Resume at this place, because the loop ends its passes before the loader does."""
@@ -214,6 +244,7 @@ class DataPosition:
         current = self._begun[loader] = Pass(Place(self._next_number(length), 0), length)
         current.ahead = self._ahead[loader]
         current.batch_size = self._batch_size(loader)
+        current.counters = self._counters[loader]
         instead = None
         places = self._start_in(loader)
         if places is not None:
@@ -290,20 +321,24 @@ class DataPosition:
         trained = [each for each in read if each.is_open] or ([] if is_open else read)
         if trained:
             self._current = max(reversed(trained), key=lambda each: each.length)
-            self.position = self._current.position
             self.has_gone_on |= any(each.saved is not None for each in read)
             self.loader.length = self._current.length
             self.loader.batch_size = self._current.batch_size
             self.loader.was_moved |= self.has_gone_on
-        elif not is_open:
-            self.position += 1
+            self.loader.counters = self.loader.counters or self._current.counters
+        # A loop that reads ahead trains on its last batches without reading another.
+        self.position = self.position + 1 if self._current is None else self._current.position
 
-    def skipped_batches(self) -> int:
-        """Return how many more batches of its first pass the loop leaves out than it had saved."""
-        resumed = [each for each in (*self._read, self._current) if each is not None]
-        for each in resumed:
-            if each.saved is not None:
-                return each.start.offset - each.saved.offset
+    def skipped_batches(self, counts_passes: bool) -> int:
+        """Return how far beyond the checkpoint's place the loop's first pass has begun.
+
+        Args:
+            counts_passes: whether whole passes count, or only the offset within a pass.
+        """
+        for each in (*self._read, self._current):
+            if each is not None and each.saved is not None:
+                length = each.length if counts_passes else 0
+                return each.start.position(length) - each.saved.position(length)
         return 0
 
     def steps_of_a_pass(self) -> int:

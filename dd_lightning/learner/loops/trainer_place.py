@@ -49,6 +49,12 @@ def go_on(trainer: Any, learner: Learner) -> FirstBatch | None:
     position = learner.data_position
     limit = position.limit = trainer.num_training_batches
     places = position.places(max(loop._combined_loader.flattened, key=length_of))
+    is_restart = learner.has_checkpoint or learner.welcome.data_position > 0
+    is_left = is_restart and trainer.strategy.reduce_boolean_decision(places is None, all=False)
+    if is_left and places is not None:
+        position.leave_to_script()  # as another rank does
+        iter(loop._data_fetcher)
+        places = None
     if places is None:
         if "cut" in learner.restored and _has_trained_last_batch(trainer):
             _begin_epoch(trainer, loop.epoch_progress.current.started)

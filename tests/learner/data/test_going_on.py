@@ -204,6 +204,39 @@ class Stateful(DataLoader):
         return itertools.islice(super().__iter__(), self.first, None)
 
 
+class Rotated:
+    """A data set that begins at an offset, and wraps around."""
+
+    def __init__(self, offset):
+        self.offset = offset
+
+    def __len__(self):
+        return len(ROWS)
+
+    def __getitem__(self, index):
+        return (index + self.offset) % len(ROWS)
+
+
+def test_a_data_set_that_is_given_its_offset_does_not_skip_twice(new_run):
+    new_run()
+    disk = {}
+    before = train(lambda: DataLoader(Rotated(0), SIZE), 5, disk, saves_at=3)
+    assert train(lambda: DataLoader(Rotated(3 * SIZE), SIZE), 2, disk) == before[3:]
+
+
+@pytest.mark.parametrize("killed_at", [9, 10, 11, 19])
+def test_a_loader_that_reads_ahead_goes_on_at_its_next_batch(new_run, killed_at):
+    def accelerated():
+        from accelerate.data_loader import DataLoaderShard
+
+        return DataLoaderShard(ROWS, batch_size=SIZE, shuffle=True, generator=seeded())
+
+    new_run()
+    twin = train(accelerated, killed_at + 22)
+    new_run()
+    assert train(accelerated, killed_at) + train(accelerated, 22) == twin
+
+
 @pytest.mark.parametrize(
     ("make_loader", "read"),
     [
@@ -396,9 +429,8 @@ def test_a_trainer_goes_on_in_its_epoch_and_batch(new_run, data, options, every,
     saver = {"every_n_train_steps": every}
     before = fit("killed", DATA[data](), killed_at, saver, **options).seen
     after = fit("killed", DATA[data](), saver=saver, **options)
-    assert (before + after.seen)[: len(twin)] == twin
-    if "max_epochs" in options:  # its schedule ends with its data
-        assert after.trainer.strategy._learner.steps == len(before + after.seen) == len(twin)
+    assert before + after.seen == twin
+    assert after.trainer.strategy._learner.steps == len(twin)  # its schedule ends with its data
 
 
 def test_a_stopped_fit_goes_on_within_its_epoch(new_run):
