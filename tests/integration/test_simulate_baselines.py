@@ -36,7 +36,7 @@ TINY = [
     "chaos.min_left_s=0",
 ]
 JOB = ["algorithm=data_parallel", "algorithm.fragments=1"]
-KILL = ["chaos=kill_learner", "chaos.at_step=17"]
+KILL = ["chaos=kill_learner", "chaos.at_step=19"]
 
 
 def settings_of(*overrides):
@@ -122,7 +122,7 @@ def test_a_job_that_goes_back_to_its_checkpoint_comes_to_the_same_model(simulate
     # position in the data, dropout masks, optimizer and schedule are the checkpoint's
     assert killed["parameters_sha256"] == undisturbed["parameters_sha256"]
     (rewind,), checkpoints = rows(folder, "rewind"), rows(folder, "checkpoint")
-    assert rewind["steps_lost"] == 17 - rewind["step"] >= 2
+    assert rewind["steps_lost"] == 19 - rewind["step"] >= 2
     assert rewind["step"] in [row["step"] for row in checkpoints]
     for member in killed["per_learner"].values():
         assert member["tokens_lost"] == rewind["steps_lost"] * TOKENS
@@ -158,7 +158,7 @@ def test_an_elastic_job_goes_on_without_the_member_and_loses_no_token(simulate):
     assert survivor["tokens"] - back["tokens"] == len(alone) * TOKENS
     joined = rows(folder, "join")[-1]
     assert (joined["learner"], joined["state_from"]) == ("1", "peer")
-    assert joined["data_position"] == 17
+    assert joined["data_position"] == 19
 
 
 def test_the_token_budget_ends_a_job(simulate):
