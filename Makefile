@@ -27,6 +27,7 @@ lint: install-dev
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/python -m codespell_lib
+	$(BIN)/python scripts/check_style.py
 	$(BIN)/python scripts/check_types.py
 
 # --- Tests. tests/suites.py puts each into one of three suites: short, long and slow. ---

@@ -10,7 +10,7 @@ from typing import Any
 
 from dd_lightning.algorithm import check_choice
 from dd_lightning.errors import ExitCode, SettingError, report_error
-from dd_lightning.masking import mask_output
+from dd_lightning.settings.masking import mask_output
 from dd_lightning.version import __version__
 
 COMMANDS = {

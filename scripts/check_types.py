@@ -27,11 +27,16 @@ def sources() -> dict[str, str]:
     }
 
 
+def newer_sources() -> list[str]:
+    """Return the paths of the source files that `untyped.txt` does not list."""
+    untyped = set((ROOT / "scripts/untyped.txt").read_text().splitlines())
+    return [name for name in sources() if name not in untyped]
+
+
 def main(argv: list[str]) -> int:
     """Print what mypy finds, with the repository's paths, and return its exit code."""
     places = sources()
-    untyped = set((ROOT / "scripts/untyped.txt").read_text().splitlines())
-    chosen = argv or [name for name in places if name not in untyped]
+    chosen = argv or newer_sources()
     if unknown := [name for name in chosen if name not in places]:
         sys.exit(f"{unknown[0]} is no source file; give paths from the repository's root.")
     tree = CACHE / "tree"

@@ -79,13 +79,13 @@ def keys_of_class(path: str) -> Iterator[Key]:
             return
         parameters = inspect.signature(kind).parameters.values()
         source = inspect.getsource(kind)
-        for one in parameters:
-            is_named = one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
-            if is_named and one.name not in NOT_FOR_USERS:
-                default = "???" if one.default is one.empty else one.default
+        for parameter in parameters:
+            is_named = parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+            if is_named and parameter.name not in NOT_FOR_USERS:
+                default = "???" if parameter.default is parameter.empty else parameter.default
                 written = json.dumps(default, default=str).replace('"', "") or '""'
-                yield Key(one.name, written, _meaning(one.name, source))
-        if all(one.kind is not one.VAR_KEYWORD for one in parameters):
+                yield Key(parameter.name, written, _meaning(parameter.name, source))
+        if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters):
             return
 
 

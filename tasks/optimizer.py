@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 
-from dd_lightning.deprecated import also_with_kind_first
+from dd_lightning.compatibility.deprecated import also_with_kind_first
 from dd_lightning.errors import SettingError
 
 if TYPE_CHECKING:  # else imported where it is used: settings are checked before torch is there

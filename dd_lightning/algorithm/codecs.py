@@ -30,7 +30,7 @@ from dd_lightning.algorithm.sums import (
     pieces,
     scratch,
 )
-from dd_lightning.deprecated import also_with_dtype_names
+from dd_lightning.compatibility.deprecated import also_with_dtype_names
 
 _DTYPES = {
     "float32": torch.float32,

@@ -35,7 +35,7 @@ from dd_lightning.algorithm.sums import (
 )
 from dd_lightning.algorithm.whitening import TILE, whiten
 from dd_lightning.algorithm.whitening_by_solve import whiten_by_solve
-from dd_lightning.deprecated import old_member
+from dd_lightning.compatibility.deprecated import old_member
 
 LEAST_SINGULAR = 1e-5  # of the largest singular value: smaller ones are rounding errors
 CANCELS = 0.1  # agreement below which products in float32 are not exact enough

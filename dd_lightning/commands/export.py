@@ -25,6 +25,7 @@ from dd_lightning.files import local_path
 from dd_lightning.protocol import some_names
 from dd_lightning.protocol.config import MOST_COUNT
 from dd_lightning.protocol.saving.saved_steps import flaws, step_of
+from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.syncer import cut_file, read_manifest
 from dd_lightning.syncer.best import best_files
 from dd_lightning.syncer.history import checkpoint_at, read_history
@@ -36,7 +37,6 @@ from dd_lightning.theta import (
     put_together,
     read_checkpoint,
 )
-from dd_lightning.yaml_files import read_yaml
 
 NOT_EXPORTED = ("optimizer_states", "lr_schedulers", "callbacks", "decoupled_diloco")
 TIED = (

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from dd_lightning.commands.export_state import TrainedState
-from dd_lightning.pretrained import dtype_in, rebuild
-from dd_lightning.pretrained_files import embeddings_of, former_vocabulary
+from dd_lightning.hub_models.pretrained import dtype_in, rebuild
+from dd_lightning.hub_models.pretrained_files import embeddings_of, former_vocabulary
 from dd_lightning.protocol import Fate
 from dd_lightning.transport import digest_of, digest_text
 

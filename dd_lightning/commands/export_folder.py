@@ -12,8 +12,8 @@ from dd_lightning.algorithm import canonical_name
 from dd_lightning.commands.export_adapter import save_adapter
 from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.errors import SettingError
-from dd_lightning.pretrained import describe, dtype_in, find_pretrained, rebuild
-from dd_lightning.pretrained_files import ModelFiles
+from dd_lightning.hub_models.pretrained import describe, dtype_in, find_pretrained, rebuild
+from dd_lightning.hub_models.pretrained_files import ModelFiles
 
 NO_TOKENIZER = (
     "the folder has no tokenizer or processor (and of a sentence model no pooling), since no "

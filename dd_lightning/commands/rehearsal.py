@@ -29,7 +29,7 @@ from lightning.fabric.plugins.environments import (
 from dd_lightning.commands import rehearsal_nodes as nodes
 from dd_lightning.commands.status import address_of
 from dd_lightning.errors import SettingError
-from dd_lightning.gpus import about_unusable_gpus
+from dd_lightning.host.gpus import about_unusable_gpus
 from dd_lightning.learner.process.interfaces import gloo_group
 from dd_lightning.protocol import Query
 from dd_lightning.records import format_bytes
@@ -182,7 +182,8 @@ def check_collectives(rank: Rank, timeout_s: float) -> str:
     """Try an all-reduce on the devices, and one in the gloo group that a learner also makes."""
     if rank.count == 1:
         return "none with one process; to try them, start this command by srun or torchrun"
-    device, timeout = _take_device(rank), timedelta(seconds=0.8 * timeout_s)
+    device = _take_device(rank)
+    timeout = timedelta(seconds=0.8 * timeout_s)
     backend = "nccl" if device.type == "cuda" else "gloo"
     os.environ["MASTER_ADDR"], _, os.environ["MASTER_PORT"] = rank.master.rpartition(":")
     try:
@@ -219,7 +220,8 @@ def check_syncers(target: str | None, key: str | None, timeout_s: float) -> str:
     if not target:
         raise SettingError("DD_SYNCER is not set; give it or --syncer, as tcp://HOST:PORT.")
     keys = load_dial_keys(Path(key).expanduser()) if key else None
-    addresses, texts = [address_of(where) for where in each_syncer(target)], []
+    addresses = [address_of(where) for where in each_syncer(target)]
+    texts = []
     for address in addresses:
         share_s = timeout_s / len(addresses)
         found = lookup(address, share_s / 2)
@@ -252,7 +254,8 @@ def _measure(channel: OperatorChannel, timeout_s: float) -> tuple[float, float]:
         channel.ask("status", timeout_s)
         return time.perf_counter() - began_s
 
-    round_trip_s, mbit_s = min(answered_after(0) for _ in range(3)), 0.0
+    round_trip_s = min(answered_after(0) for _ in range(3))
+    mbit_s = 0.0
     for size in UPLOAD_BYTES:
         seconds = answered_after(size)
         mbit_s = max(mbit_s, 8e-6 * size / max(seconds - round_trip_s, seconds / 2))

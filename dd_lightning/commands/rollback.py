@@ -63,7 +63,8 @@ def _parser() -> OneLineParser:
 def main(argv: list[str]) -> int:
     """Run the command. Exit code 1: a syncer does not answer, or declines."""
     arguments = _parser().parse_args(argv)
-    target, to = arguments.target, arguments.to_checkpoint or arguments.to_step
+    target = arguments.target
+    to = arguments.to_checkpoint or arguments.to_step
     if isinstance(to, int) and not 0 <= to <= MOST_STEP:
         raise SettingError(f"--to-step is {to}; allowed: a step of the run, from 0.")
     if arguments.into is not None:
@@ -87,7 +88,8 @@ def main(argv: list[str]) -> int:
 
 
 def _of_live_run(asker: Asker, to: int | str, wait_s: float) -> dict[str, Any]:
-    asker.timeout_s, until_s = wait_s, time.monotonic() + wait_s
+    asker.timeout_s = wait_s
+    until_s = time.monotonic() + wait_s
     found = asker.ask("rollback_plan", {"to": to})
     asker.ask("rollback", {"to": found["file"], "number": _announce(found)})
     asker.timeout_s = TIMEOUT_S
@@ -115,7 +117,8 @@ def _branch(target: str, to: int | list[str], allows_mixed: bool, into: Path) ->
 
     if into.exists() and not (into.is_dir() and not any(into.iterdir())):
         raise SettingError(f"--into is {str(into)!r}; allowed: a new or empty folder.")
-    folder, run = _first_folder(target), local_path("target", target)
+    folder = _first_folder(target)
+    run = local_path("target", target)
     found = plan(folder / "syncer", to, allows_mixed=allows_mixed)
     number = _announce(asdict(found))
     run_id = uuid.uuid4().hex[:12]

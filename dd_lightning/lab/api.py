@@ -37,8 +37,8 @@ from dd_lightning.lab.launch.resuming.own_code import MAIN, reread_code, targets
 from dd_lightning.lab.launch.sweep import CURVE_POINTS, holds_run, read_status
 from dd_lightning.lab.report.stored_settings import flatten, given_values, name_of
 from dd_lightning.lab.report.tables import Results, load_results
-from dd_lightning.masking import mask
 from dd_lightning.records import SUMMARY
+from dd_lightning.settings.masking import mask
 
 __all__ = ["Results", "RunFailed", "compose", "launch", "load_results", "simulate"]
 

@@ -18,8 +18,8 @@ from omegaconf import OmegaConf
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
-from dd_lightning.masking import mask
-from dd_lightning.yaml_files import parse_yaml, read_text
+from dd_lightning.settings.masking import mask
+from dd_lightning.settings.yaml_files import parse_yaml, read_text
 
 
 class FileConfigSource(file_config_source.FileConfigSource):

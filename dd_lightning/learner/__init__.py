@@ -2,7 +2,7 @@
 
 import lazy_loader
 
-from dd_lightning.moved_modules import with_moved_modules
+from dd_lightning.compatibility.moved_modules import with_moved_modules
 
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
 __getattr__ = with_moved_modules(__name__, __getattr__)

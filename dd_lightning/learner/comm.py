@@ -27,9 +27,9 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from dd_lightning.cores import usable_cores
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
+from dd_lightning.host.cores import usable_cores
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.exchange.workers import Worker, WorkerThread
 from dd_lightning.learner.options import check_codec

@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import IO, Any
 
 from dd_lightning.files import is_url, replacing
+from dd_lightning.host.locks import try_lock
 from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.data.slots import ask_run
 from dd_lightning.learner.options import Options
-from dd_lightning.locks import try_lock
 
 log = logging.getLogger(__name__)
 

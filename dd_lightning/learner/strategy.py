@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Self
 
-from dd_lightning.deprecated import OldStrategyMembers, with_options_as_attributes
+from dd_lightning.compatibility.deprecated import OldStrategyMembers, with_options_as_attributes
 from dd_lightning.learner.hooks import LearnerHooks
 from dd_lightning.learner.inner import inner_strategy, over
 from dd_lightning.learner.lightning import Strategy

@@ -6,7 +6,7 @@ same objects. `README.md` beside this package has the rules.
 
 import lazy_loader
 
-from dd_lightning.moved_modules import with_moved_modules
+from dd_lightning.compatibility.moved_modules import with_moved_modules
 
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
 __getattr__ = with_moved_modules(__name__, __getattr__)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.files import write_atomically
-from dd_lightning.masking import mask, mask_text
+from dd_lightning.settings.masking import mask, mask_text
 
 log = logging.getLogger(__name__)
 ACCOUNT = "data_account"  # how the names of the files begin

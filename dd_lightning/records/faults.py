@@ -56,13 +56,14 @@ class Faults(Observer):
         """All faults by their time; those that did not happen are last."""
         found = []
         for event in self._planned:
-            at_s, text = None, describe_fault(event)
+            at_s = None
+            text = describe_fault(event)
             if event["fired"] is not None:
                 at_s = event["t_s"]
                 followed = ", ".join(self._followed(event["target"], at_s)) or "nobody was lost"
                 text = f"{at_s:.1f} s: {text}: {followed}"
             found.append(Fault(event.get("action") or event["kind"], event["target"], at_s, text))
-        return sorted(found, key=lambda one: (one.at_s is None, one.at_s or 0.0))
+        return sorted(found, key=lambda fault: (fault.at_s is None, fault.at_s or 0.0))
 
     def happened(self) -> builtins.list[Fault]:
         """Those that did, by their time."""
@@ -77,9 +78,11 @@ class Faults(Observer):
         if target != SYNCER and is_before_signs and at_s - SKEW_S <= self._dropped_s:
             return ["what followed is in the event log"]
         others = (
-            one["t_s"]
-            for one in self._planned
-            if one["fired"] is not None and one["target"] == target and one["t_s"] > at_s
+            planned["t_s"]
+            for planned in self._planned
+            if planned["fired"] is not None
+            and planned["target"] == target
+            and planned["t_s"] > at_s
         )
         until_s = min(others, default=float("inf"))
         found: dict[int, str] = {}

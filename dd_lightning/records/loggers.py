@@ -32,7 +32,6 @@ import yaml
 from dd_lightning.errors import SettingError
 from dd_lightning.extras import how_to_install
 from dd_lightning.files import write_atomically
-from dd_lightning.masking import mask
 from dd_lightning.records.bounded import drop_oldest
 from dd_lightning.records.follower import Follower
 from dd_lightning.records.lightning_logger import TARGET, LightningWriter, check_packages
@@ -54,6 +53,7 @@ from dd_lightning.records.running_summary import saved_record
 from dd_lightning.records.tape import EVALUATIONS, TAPE, Event, occasion_of
 from dd_lightning.records.tape_parts import read_lines, uncompressed
 from dd_lightning.records.utilization import read_mfu
+from dd_lightning.settings.masking import mask
 
 log = logging.getLogger(__name__)
 

@@ -26,9 +26,9 @@ import msgspec
 from dd_lightning import crash_points
 from dd_lightning.errors import SettingError
 from dd_lightning.files import replacing, sync_folder
-from dd_lightning.masking import mask, mask_text
 from dd_lightning.records import tape_parts
 from dd_lightning.records.tape_parts import TapeError as TapeError
+from dd_lightning.settings.masking import mask, mask_text
 
 # Files in the folder of a run
 TAPE = "tape.jsonl"

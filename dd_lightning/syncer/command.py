@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 from msgspec.structs import replace
 
-from dd_lightning.cores import usable_cores
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import ExitCode, OutageError, SettingError, report_error
+from dd_lightning.host.cores import usable_cores
 from dd_lightning.protocol import AUTO, MOVED
 from dd_lightning.records import write_summary
 from dd_lightning.records.running_summary import read_results

@@ -17,7 +17,7 @@ import msgspec
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import OutageError
 from dd_lightning.files import PARTIAL, replacing, sync_folder, write_atomically
-from dd_lightning.locks import try_lock
+from dd_lightning.host.locks import try_lock
 
 STARTED, LOCK, EPOCH = "started", "lock", "epoch"
 _NAME = re.compile(r"step-(\d+)-(\d+)\.ckpt")

@@ -96,31 +96,32 @@ def _part_names(checkpoint: Path, _identity: tuple[int, ...]) -> tuple[str, ...]
 def checkpoint_at(folder: Path, step: int) -> Path:
     """Return the newest checkpoint at or before a step. Raises SettingError."""
     history = read_history(folder)
-    for one in history:
-        if one.step <= step:
-            return folder / one.file
-    steps = ", ".join(map(str, sorted({one.step for one in history}))) or "none"
+    for info in history:
+        if info.step <= step:
+            return folder / info.file
+    steps = ", ".join(map(str, sorted({info.step for info in history}))) or "none"
     raise SettingError(f"{folder} has no checkpoint at or before step {step}; its steps: {steps}.")
 
 
 def thinned(history: Iterable[CheckpointInfo], keep: int, older: int) -> list[CheckpointInfo]:
     """Return the checkpoints that stay, newest first: the newest `keep`, at most `older` more
     that lie further apart with age, the initial weights, snapshots, and the last replaced ones."""
-    ordered = sorted(history, key=lambda one: one.number, reverse=True)
-    always = {*ordered[:keep], *(one for one in ordered if one.stays)}
-    always.update([one for one in ordered if one.is_replaced][:KEPT_REPLACED])
-    spaced = [one for one in _at_marks(_ancestors(ordered)) if one not in always]
+    ordered = sorted(history, key=lambda info: info.number, reverse=True)
+    always = {*ordered[:keep], *(info for info in ordered if info.stays)}
+    always.update([info for info in ordered if info.is_replaced][:KEPT_REPLACED])
+    spaced = [info for info in _at_marks(_ancestors(ordered)) if info not in always]
     kept = always.union(spaced[:older])
-    return [one for one in ordered if one in kept]
+    return [info for info in ordered if info in kept]
 
 
 def _ancestors(ordered: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
     """Return the checkpoints from which the newest one descends, oldest first."""
-    line, merges = [], math.inf
-    for one in ordered:
-        if one.number[1] <= merges:
-            line.append(one)
-            merges = one.number[1]
+    line = []
+    merges = math.inf
+    for info in ordered:
+        if info.number[1] <= merges:
+            line.append(info)
+            merges = info.number[1]
     return line[::-1]
 
 
@@ -133,4 +134,4 @@ def _at_marks(line: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
     step = line[-1].step if line else 0
     levels = sorted(range(step.bit_length()), key=lambda k: (k % 2, k % 4 > 0, -k))
     marks = (step - (step - 2**k) % 2 ** (k + 1) for k in levels)
-    return list(dict.fromkeys(next(one for one in line if one.step >= mark) for mark in marks))
+    return list(dict.fromkeys(next(info for info in line if info.step >= mark) for mark in marks))

@@ -177,7 +177,8 @@ class _Pages(BaseHTTPRequestHandler):
     timeout = REQUEST_S
 
     def do_GET(self) -> None:
-        page, monitor = self.path.partition("?")[0], self.server.monitor
+        page = self.path.partition("?")[0]
+        monitor = self.server.monitor
         if page == "/metrics":
             encode, kind = choose_encoder(self.headers.get("Accept", ""))
             self._answer(HTTPStatus.OK, kind, encode(monitor.registry))

@@ -44,7 +44,9 @@ from dd_lightning.theta import PART_NAME, PARTS, STATE_KEY
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
-FILES, COPIES, STARTS = "files", "copies", "starts"
+FILES = "files"
+COPIES = "copies"
+STARTS = "starts"
 TAPE_PART_BYTES = 2 << 20  # of `tape.jsonl`: only its last part changes, and is uploaded again
 COMPRESSED = f"{tape_parts.parts_folder(Path(TAPE))}/"  # how the paths of its older rows begin
 LEAST_COPIES = 2
@@ -146,8 +148,10 @@ class Mirror:
     def count_syncers(self) -> int:
         """Return how many syncers have subfolders in the mirror, or 1. Raises MirrorError."""
         with self._errors():
-            found = (re.fullmatch(r"shard-\d+-of-(\d{1,4})", one) for one in self._store.names(""))
-            return max((int(one[1]) for one in found if one), default=1)
+            found = (
+                re.fullmatch(r"shard-\d+-of-(\d{1,4})", name) for name in self._store.names("")
+            )
+            return max((int(match[1]) for match in found if match), default=1)
 
     def has_ended(self, copy: Copy) -> bool:
         """Return whether the copy's run has finished or was stopped. Raises MirrorError."""
@@ -175,23 +179,25 @@ class Mirror:
         """
         with self._lock, self._errors():
             copies = self._claim(started, run_dir / "syncer")
-            local, keep = read_history(run_dir / "syncer"), max(LEAST_COPIES, keep)
+            local = read_history(run_dir / "syncer")
+            keep = max(LEAST_COPIES, keep)
             if not local:
                 return ""
             before = list(copies.values())
             for copy in before[:1]:
                 if copy.checkpoint != self.accepted and (said := lacking(run_dir / "syncer", copy)):
                     raise MirrorError(f"{said}, so it is left as it is. {TAKE_IT}")
-            new = [local[0], *(one for one in local[1:] if one.stays)]
+            new = [local[0], *(info for info in local[1:] if info.stays)]
             core = read_core(run_dir / "syncer" / local[0].file)
-            files = self._upload(run_dir, [one.file for one in new], before)
-            known = {one.file: one for one in [*_not_undone(before[:1], run_dir), *new]}
-            whole = [one for one in known.values() if f"syncer/{one.file}" in files]
+            files = self._upload(run_dir, [info.file for info in new], before)
+            known = {info.file: info for info in [*_not_undone(before[:1], run_dir), *new]}
+            whole = [info for info in known.values() if f"syncer/{info.file}" in files]
             history = tuple(thinned(whole, keep, older))
-            kept = {f"syncer/{one.file}" for one in (local[0], *history)}
+            kept = {f"syncer/{info.file}" for info in (local[0], *history)}
             files = {path: files[path] for path in files if path in kept or "/step-" not in path}
-            sealed = seal(run_dir) or "".join(one.sealed for one in before[:1])
-            path, rollbacks = f"syncer/{local[0].file}", core.get("rollbacks", 0)
+            sealed = seal(run_dir) or "".join(earlier.sealed for earlier in before[:1])
+            path = f"syncer/{local[0].file}"
+            rollbacks = core.get("rollbacks", 0)
             copy = Copy(started.run_id, path, core["config"], files, history, sealed, rollbacks)
             self._claim(started, run_dir / "syncer")
             self._number += 1
@@ -223,10 +229,10 @@ class Mirror:
         """Return this run's recorded starts. Raises MirrorError if the mirror belongs to another
         run, and Replaced if it has a start that this one does not follow."""
         starts = self._read_all(STARTS, Started)
-        owners = {one.run_id for one in (self._read_copies() or starts).values()}
+        owners = {start.run_id for start in (self._read_copies() or starts).values()}
         if others := owners - {started.run_id}:
             raise MirrorError(f"it holds run {min(others)}; give --mirror an empty place")
-        own = {name: one for name, one in starts.items() if one.run_id == started.run_id}
+        own = {name: start for name, start in starts.items() if start.run_id == started.run_id}
         for other in own.values():
             if not started.knows(other.began_ms):
                 note_successor(folder, other.began_ms)
@@ -251,7 +257,7 @@ class Mirror:
             if there.issuperset(parts)
         }
         # an older snapshot never changes, and is not read again after a restart
-        new = [checkpoints[0], *(one for one in checkpoints[1:] if f"syncer/{one}" not in files)]
+        new = [checkpoints[0], *(file for file in checkpoints[1:] if f"syncer/{file}" not in files)]
         used: set[tuple[Any, ...]] = set()
 
         def upload(path: Path, opened: IO[bytes] | None = None) -> None:
@@ -302,7 +308,7 @@ class Mirror:
     def check_code(self, contents: Contents) -> None:
         """Raise SettingError if the settings in the mirror name code that is not `trusted`."""
         given = contents.started.settings if contents.started else {}
-        if names := code_in([given, *(one.config for one in contents.copies[:1])]) - self.trusted:
+        if names := code_in([given, *(copy.config for copy in contents.copies[:1])]) - self.trusted:
             fix = f"It names {some_names(names)}. If that is yours, give the setting again."
             raise refuse("--mirror", self.url, "a mirror that names only the run's own code", fix)
 
@@ -327,7 +333,7 @@ class Mirror:
                 with contextlib.suppress(KeyError, _Damaged):  # a run resumes without these
                     self._fetch_file(newest, path, run_dir)
             candidates = {copy.checkpoint: copy for copy in contents.copies}
-            candidates |= {f"syncer/{one.file}": newest for one in newest.history}
+            candidates |= {f"syncer/{info.file}": newest for info in newest.history}
             for path, copy in candidates.items():
                 try:
                     self._fetch_file(copy, path, run_dir)
@@ -341,15 +347,15 @@ class Mirror:
 
     def fetch_history(self, copy: Copy, run_dir: Path, keep: int, older: int) -> None:
         """Download the older checkpoints and rows that the folder would have, were it not lost."""
-        local = {one.file: one for one in read_history(run_dir / "syncer")}
-        absent = [one for one in _not_undone([copy], run_dir) if one.file not in local]
-        for one in thinned([*local.values(), *absent], keep, older)[1:]:
-            if one in absent:
+        local = {info.file: info for info in read_history(run_dir / "syncer")}
+        absent = [info for info in _not_undone([copy], run_dir) if info.file not in local]
+        for info in thinned([*local.values(), *absent], keep, older)[1:]:
+            if info in absent:
                 try:
                     with self._errors():
-                        self._fetch_file(copy, f"syncer/{one.file}", run_dir)
+                        self._fetch_file(copy, f"syncer/{info.file}", run_dir)
                 except (MirrorError, _Damaged) as error:
-                    log.warning("the checkpoint of step %d is not fetched: %s", one.step, error)
+                    log.warning("the checkpoint of step %d is not fetched: %s", info.step, error)
         offset = tape_parts.uncompressed(run_dir / TAPE).start
         present = tape_parts.list_parts(run_dir / TAPE, offset)
         for begin, path in _compressed(copy.files).items():
@@ -465,10 +471,10 @@ def set_tape_aside(run_dir: Path) -> None:
 
 def _set_later_aside(checkpoint: Path) -> None:
     """Move away what starts without the mirror have saved, whose names would come first."""
-    for one in list_checkpoints(checkpoint.parent):
-        if number_of(one) > number_of(checkpoint):
-            (one.parent / UNDONE).mkdir(exist_ok=True)
-            one.replace(one.parent / UNDONE / one.name)
+    for file in list_checkpoints(checkpoint.parent):
+        if number_of(file) > number_of(checkpoint):
+            (file.parent / UNDONE).mkdir(exist_ok=True)
+            file.replace(file.parent / UNDONE / file.name)
 
 
 def _code_of(checkpoint: Path) -> set[str]:
@@ -483,11 +489,13 @@ def _code_of(checkpoint: Path) -> set[str]:
 
 def _compressed(paths: Iterable[str]) -> dict[int, str]:
     """Return the paths of the tape's compressed parts, by their offsets and in order."""
-    return {tape_parts.offset_of(one): one for one in sorted(paths) if one.startswith(COMPRESSED)}
+    return {
+        tape_parts.offset_of(path): path for path in sorted(paths) if path.startswith(COMPRESSED)
+    }
 
 
 def _is_sound(copy: Copy) -> bool:
-    named = {copy.checkpoint, TAPE, *(f"syncer/{one.file}" for one in copy.history)}
+    named = {copy.checkpoint, TAPE, *(f"syncer/{info.file}" for info in copy.history)}
     has_all = named <= copy.files.keys() and "/step-" in copy.checkpoint
     return has_all and all(_PATH.fullmatch(path) for path in copy.files)
 
@@ -495,7 +503,7 @@ def _is_sound(copy: Copy) -> bool:
 def _not_undone(copies: Iterable[Copy], run_dir: Path) -> list[CheckpointInfo]:
     """Return the mirrored checkpoints, except those that a rollback in `run_dir` has discarded."""
     undone = {path.name for path in (run_dir / "syncer" / UNDONE).rglob("*.ckpt")}
-    return [one for copy in copies for one in copy.history if one.file not in undone]
+    return [info for copy in copies for info in copy.history if info.file not in undone]
 
 
 def _parts_of(copies: Iterable[Copy]) -> set[str]:

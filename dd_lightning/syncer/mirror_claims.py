@@ -54,7 +54,8 @@ def is_superseded(folder: Path, mirrored: Contents) -> bool:
     """
     if (own := read_started(folder)) is None:
         return False
-    latest, note = mirrored.started, folder / SUCCESSOR
+    latest = mirrored.started
+    note = folder / SUCCESSOR
     if latest is not None and latest.run_id == own.run_id and not own.knows(latest.began_ms):
         note_successor(folder, latest.began_ms)
         return True
@@ -69,8 +70,9 @@ def note_successor(folder: Path, began_ms: int) -> None:
 
 def lacking(folder: Path, copy: Copy) -> str:
     """Return what the copy holds and this `syncer/` folder lacks, in words; or ""."""
-    name, history = Path(copy.checkpoint).name, read_history(folder)
-    theirs = next((one for one in copy.history if one.file == name), None)
+    name = Path(copy.checkpoint).name
+    history = read_history(folder)
+    theirs = next((info for info in copy.history if info.file == name), None)
     if theirs is None or theirs in history or (folder / UNDONE / name).exists():
         return ""  # if the folder has less, it has gone back on purpose
     tokens = history[0].tokens if history else 0

@@ -16,7 +16,7 @@ from fsspec.callbacks import Callback
 from fsspec.implementations.local import LocalFileSystem
 
 from dd_lightning.algorithm import refuse
-from dd_lightning.masking import bare_url
+from dd_lightning.settings.masking import bare_url
 
 log = logging.getLogger(__name__)
 BUCKETS = {"s3", "gs", "abfs", "oss"}  # stores without folders
@@ -48,7 +48,8 @@ class Store:
         self._root: str = posixpath.join(root, below)
         names = self._fs.protocol
         schemes = [names] if isinstance(names, str) else names
-        self._is_bucket, self._is_s3 = not BUCKETS.isdisjoint(schemes), "s3" in schemes
+        self._is_bucket = not BUCKETS.isdisjoint(schemes)
+        self._is_s3 = "s3" in schemes
         self._for_parts = self._fs
         if self._is_s3:  # a client of its own, so that small requests report an outage soon
             self._for_parts, _ = fsspec.url_to_fs(url, skip_instance_cache=True)
@@ -88,7 +89,8 @@ class Store:
             return
         options = {"chunksize": max(PART_BYTES, end // MOST_PARTS)} if self._is_s3 else {}
         os.lseek(file.fileno(), 0, os.SEEK_SET)  # outside Linux, /dev/fd shares the position
-        source, target = f"/dev/fd/{file.fileno()}", self._path(folder, name)
+        source = f"/dev/fd/{file.fileno()}"
+        target = self._path(folder, name)
         self._for_parts.put_file(source, target, callback=self.progress, **options)
 
     def download(self, folder: str, name: str, target: str) -> None:

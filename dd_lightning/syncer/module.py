@@ -39,8 +39,8 @@ from dd_lightning.algorithm import (
 from dd_lightning.algorithm.merge import length_gain, spectral_vectors
 from dd_lightning.algorithm.outer import auto_momentum
 from dd_lightning.algorithm.sums import Scaled
+from dd_lightning.compatibility.deprecated import also_from_layout
 from dd_lightning.crash_points import reach
-from dd_lightning.deprecated import also_from_layout
 from dd_lightning.protocol import (
     AUTO,
     KEPT_CHANGES,

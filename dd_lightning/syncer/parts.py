@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def syncer_folders(run: Path) -> list[Path]:
     """Return the `syncer/` folder of each of the run's syncers."""
-    return [Path(one) / "syncer" for one in each_syncer(str(run))]
+    return [Path(folder) / "syncer" for folder in each_syncer(str(run))]
 
 
 def is_trained(folder: Path) -> bool:
@@ -72,5 +72,5 @@ def mapped_parameters(checkpoint: Path) -> dict[str, Tensor]:
     for file in with_parts(checkpoint):
         loaded = torch.load(file, map_location="cpu", weights_only=True, mmap=True)
         kinds = {info["name"]: info["kind"] for info in loaded[STATE_KEY]["layout"]["tensors"]}
-        found |= {n: one for n, one in loaded["state_dict"].items() if kinds[n] in PARAMETERS}
+        found |= {n: tensor for n, tensor in loaded["state_dict"].items() if kinds[n] in PARAMETERS}
     return found

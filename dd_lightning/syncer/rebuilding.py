@@ -26,7 +26,9 @@ from dd_lightning.transport import Arrival, SyncerChannel
 
 log = logging.getLogger(__name__)
 POLL_S = 0.25
-LIVING, RESTARTED = "self", "checkpoint"  # `Join.state_from`
+# Values of `Join.state_from`.
+LIVING = "self"
+RESTARTED = "checkpoint"
 WAITING = "the syncer has no checkpoint, and waits for a learner that holds the run's weights"
 # what a learner may tell; not how the syncer listens, or which part it has
 TOLD = ("algorithm", "timeouts", "learners", "max_steps", "budget_tokens", "seed",
@@ -53,7 +55,8 @@ def ask_learners(settings: SyncerSettings, announce: Callable[[str], None]) -> S
             log.warning(listening.caution)
         log.info(WAITING)
         join = _best_join(listening.channel, settings.config)
-    config, given = settings.config, settings.given
+    config = settings.config
+    given = settings.given
     if isinstance(join.config.get("algorithm"), dict):
         told = {name: join.config[name] for name in TOLD if name in join.config}
         told["algorithm"] = _without_classes(told["algorithm"], given.get("algorithm") or {})
@@ -76,7 +79,8 @@ def _best_join(channel: SyncerChannel, config: SyncerConfig) -> Join:
     A learner that was restarted from its checkpoint has older weights. Its `Join` is returned only
     if no better one comes within `timeouts.rejoin`.
     """
-    best, until_s = None, time.monotonic() + config.timeouts.resume
+    best = None
+    until_s = time.monotonic() + config.timeouts.resume
     while time.monotonic() < until_s:
         for join in _joins(channel):
             is_of_run = not config.run_id or join.run_id in ("", config.run_id)

@@ -118,7 +118,8 @@ def continued(before: Mapping[str, Any], given: Mapping[str, Any]) -> SyncerConf
     Raises:
         ValueError: a setting is wrong, or may not change.
     """
-    values, ran_with = overlay({**UNTIL_0_2, **before}, given), before["algorithm"]
+    values = overlay({**UNTIL_0_2, **before}, given)
+    ran_with = before["algorithm"]
     preset = ran_with["preset"]
     if isinstance(algorithm := values["algorithm"], dict):
         preset = algorithm["preset"]
@@ -129,7 +130,8 @@ def continued(before: Mapping[str, Any], given: Mapping[str, Any]) -> SyncerConf
     max_steps = SyncerConfig.load(values).max_steps
     config = SyncerConfig.load(values | {"max_steps": None}).as_before(before)
     for name in IF_NOT_STORED:
-        new, old = values["algorithm"].get(name), getattr(config.algorithm, name)
+        new = values["algorithm"].get(name)
+        old = getattr(config.algorithm, name)
         if new not in (None, old):
             raise refuse(f"algorithm.{name}", new, f"{old!r}, as the run began")
     for name, now in config.to_dict()["algorithm"].items():

@@ -22,12 +22,13 @@ import yaml
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import replacing, write_atomically
-from dd_lightning.masking import bare_url
 from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.saving.saved_steps import step_of
 from dd_lightning.records import SUMMARY, TAPE, TapeWriter, last_second
 from dd_lightning.records.running_summary import STATE
 from dd_lightning.records.tape_parts import copy_tape
+from dd_lightning.settings.masking import bare_url
+from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import (
     RunLock,
     is_whole,
@@ -50,7 +51,6 @@ from dd_lightning.syncer.shards.older_runs import (
 )
 from dd_lightning.theta import FORMAT, PARTS, STATE_KEY
 from dd_lightning.transport.keys import ALLOWED_FILE, LEARNER, OPERATOR, new_keys, read_allowed
-from dd_lightning.yaml_files import read_stored
 
 log = logging.getLogger(__name__)
 DAMAGED = "{path} is damaged; go back to another checkpoint."
@@ -97,7 +97,7 @@ def plan(
     names = [wanted] if isinstance(wanted, str) else wanted
     name = Path(names[0]).name
     history = read_history(folder)
-    steps = {one.file: one.step for one in (*history, *read_history(folder / UNDONE))}
+    steps = {info.file: info.step for info in (*history, *read_history(folder / UNDONE))}
     if isinstance(to, int) and to > (reached := max(progress, *steps.values())):
         raise SettingError(
             f"--to-step is {to}, which the run has not reached; allowed: 0 to {reached}. Its "
@@ -142,7 +142,7 @@ def _older_files(
     saved = [SavedStep.of(read_core(file)) for file in files]
     if not (allows_mixed or are_of_one_step(saved)):
         raise SettingError(
-            f"--to-checkpoint names parts of the steps {[one.step for one in saved]}, which "
+            f"--to-checkpoint names parts of the steps {[part.step for part in saved]}, which "
             "were not saved together; allowed: parts of one step, as --to-step finds them. To "
             "combine these all the same, add --allow-mixed."
         )
@@ -176,12 +176,14 @@ class LiveRollback:
         """Take the order, and return the step that it leads to. Raises SettingError or OSError."""
         found = plan(self._run_dir / "syncer", to)
         _protect(self._run_dir / "syncer", found.file)
-        self._order, self._result = (found, number), {}
+        self._order = (found, number)
+        self._result = {}
         return found.step
 
     def carry_out(self) -> None:
         """Roll the folder back, if that is ordered. If it fails, the run goes on as it was."""
-        order, self._order = self._order, None
+        order = self._order
+        self._order = None
         if order is None:
             return
         try:
@@ -219,11 +221,14 @@ def roll_back(run_dir: Path, to: Plan | str, number: int) -> dict[str, Any]:
         RunLocked: the syncer is running.
         SettingError, OSError: the checkpoint is damaged, or the new one cannot be written.
     """
-    folder, lock = run_dir / "syncer", RunLock(run_dir / "syncer", claim=False)
+    folder = run_dir / "syncer"
+    lock = RunLock(run_dir / "syncer", claim=False)
     try:
         found = plan(folder, to) if isinstance(to, str) else to
         name = found.file
-        later = [one for one in list_checkpoints(folder) if number_of(one) > number_of(Path(name))]
+        later = [
+            file for file in list_checkpoints(folder) if number_of(file) > number_of(Path(name))
+        ]
         row = _write(folder, found, run_dir, number, lock.epoch, {})
         (folder / UNDONE).mkdir(exist_ok=True)
         for path in later:
@@ -257,11 +262,13 @@ def separate_branch(run: Path, into: Path, run_id: str) -> list[str]:
 
     With new keys a site keeps the branch's checkpoints apart from those of the old run.
     """
-    config, allowed, said = into / "config.yaml", run / "keys" / ALLOWED_FILE, []
+    config = into / "config.yaml"
+    allowed = run / "keys" / ALLOWED_FILE
+    said = []
     values = read_stored(config) if config.exists() else {}
     launcher = values.get("launcher", {})
     if launcher.get("keys") and allowed.exists():
-        holders = (one.partition(" ") for one in read_allowed(allowed).values())
+        holders = (entry.partition(" ") for entry in read_allowed(allowed).values())
         new_keys(into / "keys", [name for kind, _, name in holders if kind == LEARNER], OPERATOR)
     if launcher.get("sites"):
         said.append("the branch is a run of its own, so its launch writes new files for the sites")
@@ -283,7 +290,8 @@ def _write(
     ids: Mapping[str, str],
 ) -> dict[str, Any]:
     """Write the checkpoint that the run in `into` goes on from, then the rows of its tape."""
-    source, newest = _path(folder, to.file), read_history(folder)[0]
+    source = _path(folder, to.file)
+    newest = read_history(folder)[0]
     checksums = _tensor_checksums(source)
     row = {"from_step": newest.step, "to_step": to.step, "left": newest.file}
     checkpoint = _with_its_parts(source, to, into / "syncer")

@@ -35,9 +35,13 @@ class Saving:
         recovers: bool = False,
     ) -> None:
         self.error = ""
-        self._checkpoints, self._least_s, self._uploaded = checkpoints, least_s, uploaded
-        self._merges, self._moved_s = checkpoints.run.merges, now
-        self._refusals, self._recovers = 0, recovers
+        self._checkpoints = checkpoints
+        self._least_s = least_s
+        self._uploaded = uploaded
+        self._merges = checkpoints.run.merges
+        self._moved_s = now
+        self._refusals = 0
+        self._recovers = recovers
         self._seen: int | None = None  # of `uploaded`
 
     def not_written(self, reason: str) -> None:
@@ -56,7 +60,8 @@ class Saving:
         run = self._checkpoints.run
         run.survivors.may_wait = False
         if run.merges > self._merges:
-            self._merges, self._moved_s = run.merges, now
+            self._merges = run.merges
+            self._moved_s = now
         self._recovers = any(map(run.survivors.carries_any, run.live))
         if self._recovers and now >= self._moved_s + self._checkpoints.last_copy_s(self._least_s):
             self.error = (
@@ -73,7 +78,8 @@ class Saving:
         if self.error or not self._merges:
             return True
         if checkpoints.saved_merges < self._merges:
-            job, within_s = checkpoints.write, checkpoints.last_write_s(self._least_s)
+            job = checkpoints.write
+            within_s = checkpoints.last_write_s(self._least_s)
             if now >= max(self._moved_s, job.moved_s) + within_s:
                 self.error = f"the disk has made no progress for {within_s:.0f} s."
                 return True
@@ -82,9 +88,11 @@ class Saving:
         else:
             job = checkpoints.copy
             if (seen := self._uploaded()) != self._seen:
-                self._seen, self._moved_s = seen, now
+                self._seen = seen
+                self._moved_s = now
             if now >= self._moved_s + checkpoints.last_copy_s(self._least_s):
                 return True
         if not job.in_flight:
-            job.wanted, job.retry_s = True, now
+            job.wanted = True
+            job.retry_s = now
         return False

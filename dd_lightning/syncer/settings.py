@@ -19,6 +19,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
 from dd_lightning.protocol import AUTO, PRESETS, SyncerConfig
 from dd_lightning.records import TAPE
+from dd_lightning.settings.yaml_files import parse_yaml, read_yaml
 from dd_lightning.syncer.checkpoints import cut_file, read_manifest
 from dd_lightning.syncer.flags import make_parser
 from dd_lightning.syncer.folder import (
@@ -41,7 +42,6 @@ from dd_lightning.transport import (
     parts_in,
 )
 from dd_lightning.transport.addresses import part_name
-from dd_lightning.yaml_files import parse_yaml, read_yaml
 
 STAY_S = 365 * 86400  # timeouts.stay with --stay
 

@@ -30,8 +30,8 @@ from zmq.utils import z85
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
+from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.transport.addresses import unmapped
-from dd_lightning.yaml_files import read_yaml
 
 SYNCER, LEARNER, OPERATOR = "syncer", "learner", "operator"
 SYNCER_FILE, ALLOWED_FILE = "syncer.key", "allowed.yaml"

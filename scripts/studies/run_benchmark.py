@@ -34,7 +34,7 @@ from stored_runs import StoredRuns
 from dd_lightning.lab.report import read_study
 from dd_lightning.lab.report.study import runs_csv
 from dd_lightning.records import SUMMARY, runs_in
-from dd_lightning.yaml_files import read_yaml
+from dd_lightning.settings.yaml_files import read_yaml
 
 EXPERIMENT = HOME / "conf" / "experiment" / "benchmark.yaml"
 STAGES = ("tune", "run", "store")

@@ -35,7 +35,9 @@ MACHINES = (2, 4, 8, 16)
 BATCH_SIZE = 8
 STEPS = 480
 STEP_S = 0.25
-LEARNERS, DATA_PARALLEL = LABELS = "learners", "data-parallel"
+LEARNERS = "learners"
+DATA_PARALLEL = "data-parallel"
+LABELS = (LEARNERS, DATA_PARALLEL)
 COMMON = {"experiment": "benchmark", "condition": "good_links", "evaluate.points": 0}
 COLUMNS = ["seed", "rate", "validation_loss", "training_seconds"]
 

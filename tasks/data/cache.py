@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from dd_lightning.locks import are_supported, try_lock
+from dd_lightning.host.locks import are_supported, try_lock
 
 from .progress import ProgressLog
 from .shards import MANIFEST

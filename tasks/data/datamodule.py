@@ -14,7 +14,7 @@ import lightning.pytorch as pl
 import numpy as np
 from torch.utils.data import DataLoader
 
-from dd_lightning.deprecated import also_with_split_seventh
+from dd_lightning.compatibility.deprecated import also_with_split_seventh
 from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 from dd_lightning.tasks.group_losses import GroupedCollate

@@ -20,7 +20,7 @@ from urllib.parse import quote, unquote, urljoin, urlsplit
 import fsspec
 
 from dd_lightning.errors import DENIED
-from dd_lightning.masking import bare_url, mask
+from dd_lightning.settings.masking import bare_url, mask
 
 PASSING = (408, 425, 429)  # statuses below 500 after which another try may succeed
 READ_THROUGH_BYTES = 2**20  # a shorter jump forward is cheaper than another request

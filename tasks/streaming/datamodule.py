@@ -17,8 +17,8 @@ from typing import Any
 import lightning.pytorch as pl
 from torch.utils.data import DataLoader
 
-from dd_lightning.cores import cores_of_rank
 from dd_lightning.errors import SettingError
+from dd_lightning.host.cores import cores_of_rank
 from dd_lightning.records import ACCOUNT, Account
 from dd_lightning.tasks.data import StreamPlan
 from dd_lightning.tasks.data.hub_datasets import share_listings

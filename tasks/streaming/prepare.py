@@ -11,7 +11,9 @@ from typing import Any
 
 from dd_lightning.errors import SettingError
 
-MIXED, SEQUENTIAL = ORDERS = ("mixed", "sequential")
+MIXED = "mixed"
+SEQUENTIAL = "sequential"
+ORDERS = (MIXED, SEQUENTIAL)
 AUTO = "auto"  # as `num_workers`
 TOKEN_DTYPES = ("uint8", "uint16", "uint32", "int32", "int64")
 LEAST = {

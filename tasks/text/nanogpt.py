@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, StackDataset
 
 from dd_lightning.errors import SettingError
-from dd_lightning.yaml_files import read_text
+from dd_lightning.settings.yaml_files import read_text
 
 from .gpt import GPT
 from .module import GPTModule

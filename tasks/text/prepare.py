@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from dd_lightning.deprecated import TextPrepare, from_fields, old_member
+from dd_lightning.compatibility.deprecated import TextPrepare, from_fields, old_member
 from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 from dd_lightning.tasks.data import (

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from dd_lightning import Learner, pretrained_files
+from dd_lightning import Learner
 from dd_lightning.commands import export
 from dd_lightning.errors import SettingError
+from dd_lightning.hub_models import pretrained_files
 from dd_lightning.learner import CannotTakePart, Options
 from dd_lightning.learner.exchange.meaning import meaning_of
 from dd_lightning.protocol import SyncerConfig

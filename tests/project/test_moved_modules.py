@@ -8,8 +8,8 @@ import sys
 import pytest
 from hydra.utils import get_class
 
+from dd_lightning.compatibility.moved_modules import HOMES
 from dd_lightning.learner.loops.fabric import FabricStrategy
-from dd_lightning.moved_modules import HOMES
 
 pytestmark = pytest.mark.integration
 

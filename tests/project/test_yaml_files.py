@@ -6,7 +6,7 @@ import tracemalloc
 import pytest
 import yaml
 
-from dd_lightning.yaml_files import MAX_DEPTH, parse_yaml, read_yaml
+from dd_lightning.settings.yaml_files import MAX_DEPTH, parse_yaml, read_yaml
 from tests.pages import ROOT
 
 pytestmark = pytest.mark.unit

@@ -8,10 +8,10 @@ from base64 import b64encode
 
 import pytest
 
-from dd_lightning import masking
-from dd_lightning.masking import bare_url, is_record_of, mask, mask_output, mask_text
 from dd_lightning.records import Account
 from dd_lightning.records.tape import TAPE, read_events
+from dd_lightning.settings import masking
+from dd_lightning.settings.masking import bare_url, is_record_of, mask, mask_output, mask_text
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

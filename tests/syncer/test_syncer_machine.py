@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from dd_lightning.cores import GRANTS, usable_cores
 from dd_lightning.errors import SettingError
+from dd_lightning.host.cores import GRANTS, usable_cores
 from dd_lightning.lab.launch import Interrupt, ProcessStarter, check_settings, write_configs
 from dd_lightning.lab.launch.clusters.syncer_job import about_syncer_job, syncer_options
 from dd_lightning.syncer import command

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import dd_lightning
-from dd_lightning.yaml_files import parse_yaml
+from dd_lightning.settings.yaml_files import parse_yaml
 
 pytestmark = pytest.mark.unit
 ROOT = Path(dd_lightning.__file__).parent

@@ -19,7 +19,7 @@ from dd_lightning.protocol import (
     members,
     messages,
 )
-from dd_lightning.yaml_files import read_yaml
+from dd_lightning.settings.yaml_files import read_yaml
 from tests.pages import DOCS, ROOT
 
 pytestmark = pytest.mark.unit

@@ -23,7 +23,7 @@ import torch.distributed as dist
 from dd_lightning.commands.proof.training import LARGE_WIDTH, Case, Record, batch_size_for
 from dd_lightning.commands.proof.trial import Failed, Processes, run_case
 from dd_lightning.commands.proof.verdict import CRITERION, faults, share_learned
-from dd_lightning.gpus import about_unusable_gpus, usable_gpus
+from dd_lightning.host.gpus import about_unusable_gpus, usable_gpus
 from dd_lightning.version import __version__
 
 COLUMNS = {"steps_per_s": ".1f", "peak_mib": ".0f"}

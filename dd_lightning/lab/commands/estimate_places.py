@@ -38,9 +38,9 @@ class Places(NamedTuple):
 def region_of(name: str, site: Site, network: WanProfile) -> str:
     """Return the network's name for a site's region. Raises SettingError."""
     typed = str(site.region).strip().lower().replace("-", "_")
-    for one in (site.region, typed, AWS_NAMES.get(typed)):
-        if one in network.regions:
-            return str(one)
+    for spelling in (site.region, typed, AWS_NAMES.get(typed)):
+        if spelling in network.regions:
+            return str(spelling)
     allowed = f"{' | '.join(network.regions)}, of network={network.name}"
     fix = "In a plan, a site elsewhere gives no region, and its bandwidth as `mbit_s`."
     raise refuse(
@@ -50,7 +50,7 @@ def region_of(name: str, site: Site, network: WanProfile) -> str:
 
 def places_of(sites: Mapping[str, Site], network: WanProfile) -> Places:
     """Put each site into its region. One without a region, or with `mbit_s`, is its own place."""
-    regions = {name: region_of(name, one, network) for name, one in sites.items() if one.region}
+    regions = {name: region_of(name, site, network) for name, site in sites.items() if site.region}
     said = [f"Links between regions are those of network={network.name}."] * network.needs_proxy
     if network.needs_proxy and not regions:
         regions = {name: network.region_of(index) for index, name in enumerate(sites)}
@@ -59,7 +59,9 @@ def places_of(sites: Mapping[str, Site], network: WanProfile) -> Places:
         name: regions[name] if name in regions and not site.mbit_s else f"site {name}"
         for name, site in sites.items()
     }
-    ends: dict[str, tuple[str | None, float | None]] = {one: (one, None) for one in network.regions}
+    ends: dict[str, tuple[str | None, float | None]] = {
+        region: (region, None) for region in network.regions
+    }
     ends |= {places[name]: (regions.get(name), site.mbit_s) for name, site in sites.items()}
     links = dict(network.links)
     for a, b in itertools.combinations(ends, 2):
@@ -84,7 +86,7 @@ def _link(network: WanProfile, *ends: tuple[str | None, float | None]) -> Link |
     """Return the link between two places, each given by its region and its own bandwidth."""
     (a, _), (b, _) = ends
     stated = (own if region else own or ASSUMED.up_mbit_s for region, own in ends)
-    most = min(one for one in stated if one)
+    most = min(rate for rate in stated if rate)
     if a is None or b is None:
         return replace(network.unnamed(ASSUMED), up_mbit_s=most, down_mbit_s=most)
     if a == b:

@@ -27,7 +27,7 @@ from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.report.stored_settings import flatten, is_below, name_of
 from dd_lightning.lab.simulate.estimate import Machine
 from dd_lightning.lab.simulate.estimate_plan import Candidate
-from dd_lightning.yaml_files import read_yaml
+from dd_lightning.settings.yaml_files import read_yaml
 
 SHAPE = ("nodes", "gpus_per_node", "gpus", "gres", "num_gpus")  # of a learner's job
 GROUPS = ("algorithm", "learner", "launcher", "task", "experiment", "arm", "method", "condition")

@@ -31,7 +31,7 @@ from dd_lightning.lab.sites.local_site import rank_in_job
 from dd_lightning.lab.sites.runner import SiteRunner
 from dd_lightning.lab.sites.site_file import OF_A_PLAN, FileWatch, SiteFile, write_addresses
 from dd_lightning.lab.sites.syncer_file import is_syncer_file, run_syncer
-from dd_lightning.masking import mask_output
+from dd_lightning.settings.masking import mask_output
 from dd_lightning.transport.keys import make_private_folder
 
 

@@ -84,12 +84,12 @@ from dd_lightning.lab.report import JOB, StudyPlan, check_objective, objective_o
 from dd_lightning.lab.report.aim_view import with_choices
 from dd_lightning.lab.report.code_versions import record_code
 from dd_lightning.lab.report.stored_settings import only_draws
-from dd_lightning.masking import mask_output
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import TAPE
 from dd_lightning.records.loggers import archive_aim_run
+from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import RunLock
-from dd_lightning.yaml_files import read_stored
 
 FULL_ERROR = "HYDRA_FULL_ERROR"
 DRAWS_SIMULATION = ContextVar("draws_simulation", default=True)  # its figures and its report

@@ -27,13 +27,13 @@ from typing import Any
 from dd_lightning.algorithm import MERGE_RULES
 from dd_lightning.commands import OneLineParser
 from dd_lightning.errors import SettingError
-from dd_lightning.masking import is_record_of
 from dd_lightning.records import read_tape
 from dd_lightning.records.whole_run import other_syncers
+from dd_lightning.settings.masking import is_record_of
+from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.transport import each_syncer
 from dd_lightning.transport.addresses import whole_run
 from dd_lightning.version import __version__
-from dd_lightning.yaml_files import read_stored
 
 TAPE = "tape.jsonl"
 EARLIER = (

@@ -16,8 +16,8 @@ import re
 from collections.abc import Sequence
 
 from dd_lightning.commands import OneLineParser
-from dd_lightning.cores import usable_cores
 from dd_lightning.errors import SettingError
+from dd_lightning.host.cores import usable_cores
 from dd_lightning.lab.commands import launch
 from dd_lightning.lab.commands.shared_flags import folder_setting, quoted, sites_setting
 from dd_lightning.lab.launch.jobs.devices import visible_gpus

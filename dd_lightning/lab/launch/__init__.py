@@ -8,7 +8,7 @@ how such a run goes, `slurm` and `ray_tasks` tell the engine, and `head` is the 
 
 import lazy_loader
 
-from dd_lightning.moved_modules import with_moved_modules
+from dd_lightning.compatibility.moved_modules import with_moved_modules
 
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
 __getattr__ = with_moved_modules(__name__, __getattr__)

@@ -22,7 +22,7 @@ import yaml
 
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
 from dd_lightning.lab.launch.settings import at_home, learner_values
-from dd_lightning.masking import mask_output
+from dd_lightning.settings.masking import mask_output
 
 OWN_TASKS = "dd_lightning.tasks."
 

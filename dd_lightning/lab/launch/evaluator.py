@@ -29,10 +29,10 @@ from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.task import task_validation
 from dd_lightning.lab.launch.training.task_trainer import is_built_in
 from dd_lightning.lab.launch.training.validation import VALIDATION_LOSS, loss_name
-from dd_lightning.masking import mask_output
 from dd_lightning.protocol import Extra
 from dd_lightning.records import EVALUATIONS, TapeWriter, read_evaluations
 from dd_lightning.records.quality import EXAMPLES
+from dd_lightning.settings.masking import mask_output
 from dd_lightning.syncer import list_checkpoints
 from dd_lightning.syncer.best import kept_if_best
 from dd_lightning.syncer.parts import common_files

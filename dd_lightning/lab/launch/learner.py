@@ -56,10 +56,10 @@ from dd_lightning.learner import DecoupledDiLoCoStrategy, Runtime, newest_whole
 from dd_lightning.learner.checkpoints import remove, remove_unfinished
 from dd_lightning.learner.process.machine import STATE_BYTES
 from dd_lightning.learner.process.stopping import Terminated
-from dd_lightning.masking import mask_output
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import ACCOUNT
 from dd_lightning.scheduler import is_started_again
+from dd_lightning.settings.masking import mask_output
 
 log = logging.getLogger(__name__)
 SLOWEST_STORAGE = 50e6  # bytes a second

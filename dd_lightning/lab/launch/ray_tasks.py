@@ -13,8 +13,8 @@ from typing import Any
 
 import ray
 
-from dd_lightning.cores import CORES
 from dd_lightning.errors import SettingError
+from dd_lightning.host.cores import CORES
 from dd_lightning.lab.launch.clusters.job_memory import with_learner_memory
 from dd_lightning.lab.launch.clusters.ray_jobs import Job, Nodes, ProcessDied
 from dd_lightning.lab.launch.clusters.syncer_job import syncer_options

@@ -20,10 +20,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from dd_lightning.cores import CORES
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
-from dd_lightning.gpus import AMD_GPUS, GPUS
+from dd_lightning.host.cores import CORES
+from dd_lightning.host.gpus import AMD_GPUS, GPUS
 from dd_lightning.lab.launch.clusters.slurm_scripts import (
     FATE,
     FATE_FILE,

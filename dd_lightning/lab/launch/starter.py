@@ -19,10 +19,10 @@ from typing import Any
 
 import yaml
 
-from dd_lightning.cores import usable_cores
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
-from dd_lightning.gpus import showing_only
+from dd_lightning.host.cores import usable_cores
+from dd_lightning.host.gpus import showing_only
 from dd_lightning.lab.launch.early import package_of
 from dd_lightning.lab.launch.forks import PYTHON, ForkServer
 from dd_lightning.lab.launch.jobs.devices import COUNT, PROBLEM, deal_gpus, visible_gpus

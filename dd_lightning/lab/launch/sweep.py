@@ -40,6 +40,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import write_atomically
+from dd_lightning.host.locks import lock, try_lock
 from dd_lightning.lab.launch.configuration.site_ranks import values_of
 from dd_lightning.lab.launch.configuration.site_settings import merged, with_sites
 from dd_lightning.lab.launch.forks import PR_SET_PDEATHSIG
@@ -61,14 +62,13 @@ from dd_lightning.lab.report.stored_settings import (
     titles,
     typed_value,
 )
-from dd_lightning.locks import lock, try_lock
-from dd_lightning.masking import mask
 from dd_lightning.records import SUMMARY, TAPE, runs_in
 from dd_lightning.records.points import SWEPT as SWEPT_KEY
 from dd_lightning.records.summary import total_of
+from dd_lightning.settings.masking import mask
+from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.history import UNDONE
 from dd_lightning.version import __version__
-from dd_lightning.yaml_files import read_stored
 
 
 def read_status(folder: Path) -> str | None:

@@ -51,10 +51,11 @@ from dd_lightning.lab.launch.training.validation import (
     loss_name,
     validation_trainer,
 )
-from dd_lightning.masking import mask_output
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import ACCOUNT
 from dd_lightning.records.lightning_logger import check_targets
+from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.syncer.parts import common_files
 from dd_lightning.theta import (
@@ -65,7 +66,6 @@ from dd_lightning.theta import (
     read_checkpoint,
 )
 from dd_lightning.transport import parts_in
-from dd_lightning.yaml_files import read_stored
 
 TRIAL_BATCHES = 2  # of the validation before a run, as many as Lightning's sanity check has
 SET_BY_THE_LAUNCHER = {  # arguments of the Trainer, and the settings that stand for them

@@ -40,7 +40,7 @@ from dd_lightning.records.points import site_of
 from dd_lightning.records.quality import example_lines, metric_line
 from dd_lightning.records.summary import total_of
 from dd_lightning.records.tape_parts import uncompressed
-from dd_lightning.yaml_files import read_stored
+from dd_lightning.settings.yaml_files import read_stored
 
 TOLD = (b'{"event":"note"', b'{"event":"warning"')  # lines of the tape, as they begin
 ALL_REDUCE = (b'{"event":"all_reduce"',)

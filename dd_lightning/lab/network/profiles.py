@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, Self
 import msgspec
 from msgspec.structs import replace
 
-from dd_lightning import deprecated
+from dd_lightning.compatibility import deprecated
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol import check_keys, read_struct
 

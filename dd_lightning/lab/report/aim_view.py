@@ -25,7 +25,7 @@ from dd_lightning.records import STATES, runs_in
 from dd_lightning.records.loggers import SWEEP
 from dd_lightning.records.points import BYTES_AXIS, SECONDS_AXIS, TRAIN, VALIDATION
 from dd_lightning.records.quality import own_metric, validation_set_of
-from dd_lightning.yaml_files import read_stored
+from dd_lightning.settings.yaml_files import read_stored
 
 OVERVIEW = ("validation_loss", "train_loss", "goodput", "tokens_per_s")
 MOST_LOGGED = 4  # charts of what the training step logs

@@ -15,8 +15,8 @@ from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.grouping import SEED, VERSION, version_of
 from dd_lightning.lab.report.measures import LOGGED, MEASURES, StudyPlan, StudyRun
 from dd_lightning.lab.report.stored_settings import flatten, is_below, typed_value
-from dd_lightning.masking import mask
-from dd_lightning.yaml_files import read_text
+from dd_lightning.settings.masking import mask
+from dd_lightning.settings.yaml_files import read_text
 
 BENCHMARK = "benchmark"  # as `study.stored`: the rows that come with the package
 FIXED = "fixed"  # the column with the values of `study.fixed`, as JSON

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.yaml_files import parse_yaml
+from dd_lightning.settings.yaml_files import parse_yaml
 
 ARMS = ("study.arm", "study.arms")  # other settings take their values from these
 OPERATING = (

@@ -45,8 +45,11 @@ from dd_lightning.protocol.messages import MOST_SIZES
 from dd_lightning.transport import PIECE_BYTES, PIECES
 
 REPORT_BYTES = 450  # a learner's report after each step
-HEADER_BYTES_UP, HEADER_BYTES_DOWN = 510, 320  # of one fragment, with its pull and answers
-PONG_BYTES, SIZE_BYTES = 45, 31  # the answer to a report, and each learner's size in it
+# The headers of one fragment, with its pull and answers.
+HEADER_BYTES_UP = 510
+HEADER_BYTES_DOWN = 320
+PONG_BYTES = 45  # the answer to a report
+SIZE_BYTES = 31  # each learner's size in that answer
 LEAST_FREE = 0.1  # the share of an uplink that a learner's reports leave to its contributions
 HALF_STEP = 0.5  # what a message waits for the next step boundary, on average
 LATENCY_STEPS = 0.9  # from snapshot to apply, beside round trip, transfers and merge
@@ -84,7 +87,8 @@ def ways_of(learners: int, network: WanProfile, up: float, down: float, step_s: 
         return [Way("local", 0.0, 0.0, 0.0, 0.0)] * learners
     regions = [network.region_of(index) for index in range(learners)]
     sharing = Counter(regions)
-    sent_up, sent_down = up + HEADER_BYTES_UP, down + HEADER_BYTES_DOWN
+    sent_up = up + HEADER_BYTES_UP
+    sent_down = down + HEADER_BYTES_DOWN
     found = []
     for region in regions:
         link = network.link(region)
@@ -120,7 +124,8 @@ def _sharing_line(seconds: Sequence[float], line_s: float) -> list[float]:
     `seconds` has each transfer's time on its own link. `line_s` is the time that one transfer alone
     needs on the shared link.
     """
-    free, fair_s = 1.0, 0.0
+    free = 1.0
+    fair_s = 0.0
     for done, own_s in enumerate(sorted(seconds, reverse=True)):
         fair_s = line_s * (len(seconds) - done) / free
         if own_s <= fair_s:
@@ -142,10 +147,12 @@ def slow_start_s(link: Link, num_bytes: float) -> float:
     rtt_s = link.rtt_ms / 1e3
     path_bytes = rtt_s * flow_rate_bit_s(link, "up") / BITS_PER_BYTE
     connections = min(len(PIECES), math.ceil(num_bytes / PIECE_BYTES))
-    window, waits = connections * INITIAL_WINDOW_BYTES, 0
+    window = connections * INITIAL_WINDOW_BYTES
+    waits = 0
     sent = window
     while sent < num_bytes and window < path_bytes:
-        window, waits = 2 * window, waits + 1
+        window = 2 * window
+        waits = waits + 1
         sent += window
     return waits * rtt_s - transfer_s(link, sent - window)  # which have left meanwhile
 
@@ -176,7 +183,9 @@ class RoundTimes:
         work_s: float,
     ) -> None:
         algorithm = self._algorithm = config.algorithm
-        self._quorum, self._step_s, self._work_s = config.quorum, step_s, work_s
+        self._quorum = config.quorum
+        self._step_s = step_s
+        self._work_s = work_s
         self._steps = algorithm.sync_every / algorithm.fragments  # between two rounds, as planned
         self.waits = algorithm.wait == "overlap"
         self.adapts = algorithm.adapts
@@ -198,7 +207,8 @@ class RoundTimes:
 
     def blends(self, way: Way) -> bool:
         """Return whether this learner usually rebases or mixes a merge, and does not overwrite."""
-        algorithm, latency = self._algorithm, self.latency_steps(way)
+        algorithm = self._algorithm
+        latency = self.latency_steps(way)
         if algorithm.apply == "rebase":
             return True
         if way.needs_help:
@@ -228,7 +238,8 @@ class RoundTimes:
         return min(1.0, lost)
 
     def _steady_loss(self, way: Way) -> float:
-        algorithm, latency = self._algorithm, self.latency_steps(way)
+        algorithm = self._algorithm
+        latency = self.latency_steps(way)
         if self.is_left_out(way):
             return 1.0
         if algorithm.apply == "rebase":
@@ -250,7 +261,7 @@ class RoundTimes:
         """Choose each link's bit width and share of the rounds, and return the round interval."""
         algorithm = self._algorithm
         planned_s = self._step_s * algorithm.sync_every / max(2, algorithm.fragments)
-        interval_s = round_interval_s(planned_s, [one.busy_s for one in self.ways], self._quorum)
+        interval_s = round_interval_s(planned_s, [way.busy_s for way in self.ways], self._quorum)
         arrivals_s = [way.rtt_s + way.up_s * self.full.traffic for way in self.ways]
         nearest_s = min(arrivals_s)
         far_s = nearest_s + (algorithm.grace_cap_steps - 1) * self._step_s

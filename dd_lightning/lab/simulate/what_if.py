@@ -25,7 +25,7 @@ from dd_lightning.lab.simulate.replay_script import (
     TapedContribution,
 )
 from dd_lightning.protocol import Contribution, MergeResult
-from dd_lightning.yaml_files import parse_yaml
+from dd_lightning.settings.yaml_files import parse_yaml
 
 MERGE, OUTER, QUORUM = "algorithm.merge", "algorithm.outer", "algorithm.quorum"
 WEIGHTS = "algorithm.weights"

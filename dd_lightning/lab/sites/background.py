@@ -14,10 +14,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dd_lightning.errors import ExitCode, OutageError
+from dd_lightning.host.locks import are_supported, try_lock
 from dd_lightning.lab.launch.jobs.logs import failure_reason
 from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.sites.runner import LEAVE_S, POLL_S, STOP, SiteRunner
-from dd_lightning.locks import are_supported, try_lock
 from dd_lightning.scheduler import RETURNS
 
 LOCK = "join.lock"  # held while the site runs; afterwards it has the exit code
@@ -96,7 +96,8 @@ def attach(runner: SiteRunner, interrupt: Interrupt) -> int:
     Return `ExitCode.MOVED` if the background process was killed, or if this process has to end
     first. The caller should then attach again.
     """
-    folder, started = runner.site.folder, None
+    folder = runner.site.folder
+    started = None
     runner.site.unpack()  # a `join` that runs already takes the new file
     if not is_running(folder):
         (folder / LOCK).write_text("")

@@ -34,14 +34,14 @@ from dd_lightning.lab.sites.changes import write_changes
 from dd_lightning.lab.sites.site_file import FOLDER, SiteFile, site_path, write_site_file
 from dd_lightning.lab.sites.ssh import ATTACH, CHECK, STOP, SshSite
 from dd_lightning.lab.sites.syncer_file import write_syncer_files
-from dd_lightning.masking import mask_text
 from dd_lightning.records import TAPE
 from dd_lightning.records.site_reports import STATES, UNREACHED, final_report
 from dd_lightning.records.tape import read_recent
 from dd_lightning.scheduler import is_started_again
+from dd_lightning.settings.masking import mask_text
+from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.transport import LEARNER, add_keys, key_file, load_dial_keys
 from dd_lightning.transport.keys import ALLOWED_FILE, read_allowed
-from dd_lightning.yaml_files import read_stored
 
 STOP_S = 30.0  # for the sites that SSH has started to leave, once the run is over
 IN_ORDER = (ExitCode.FINISHED, ExitCode.INTERRUPTED)
@@ -85,14 +85,15 @@ class HomeHost(HeadHost):
             self._invite(ATTACH)
             return
         self._invite(CHECK)
-        sites, timeout_s = self._remote.values(), self._settings.launcher.queue_s
+        sites = self._remote.values()
+        timeout_s = self._settings.launcher.queue_s
         _wait(sites, timeout_s, lambda: self.interrupt.requested)
         if self.interrupt.requested:
             return
         late = f"its check has not ended within launcher.queue_s = {timeout_s:g} s"
         if failed := [site for site in sites if site.exit_code != ExitCode.FINISHED]:
             said = (
-                f"site {one.name}: {one.last_line if one.exit_code else late}" for one in failed
+                f"site {site.name}: {site.last_line if site.exit_code else late}" for site in failed
             )
             raise OSError("\n".join(said))
 
@@ -120,7 +121,8 @@ class HomeHost(HeadHost):
         The sites end too only if the run is over, or is stopped on purpose. Else they train on.
         """
         started = [site for site in self._remote.values() if site.action == ATTACH]
-        is_over, syncers = self._is_over(), self.processes.syncers()
+        is_over = self._is_over()
+        syncers = self.processes.syncers()
         for syncer in () if is_over else syncers:
             syncer.ends_by = signal.SIGTERM
         try:
@@ -185,11 +187,13 @@ class HomeHost(HeadHost):
 
     def _invite(self, action: str) -> None:
         """Write the files of the sites that are new or have a new key, and connect to them."""
-        config, keys = self._folder / CONFIG, self._folder / KEYS
+        config = self._folder / CONFIG
+        keys = self._folder / KEYS
         changed_ns = [file.stat().st_mtime_ns for file in (config, keys)]
         if changed_ns == self._changed_ns:
             return
-        self._changed_ns, values = changed_ns, yaml.safe_load(config.read_text())
+        self._changed_ns = changed_ns
+        values = yaml.safe_load(config.read_text())
         for name, site in sites_of(values).items():
             try:
                 key = load_dial_keys(key_file(keys, LEARNER, name)).public
@@ -221,7 +225,8 @@ class HomeHost(HeadHost):
         """Return the exit code and the reason of each site that has ended for good."""
         ends = {}
         for name in self._names:
-            report, site = final_report(self._folder, name), self._remote.get(name)
+            report = final_report(self._folder, name)
+            site = self._remote.get(name)
             if report is not None and report.exit_code is not None:
                 ends[name] = (report.exit_code, report.reason)
             elif site is not None and (site.exit_code or site.is_given_up):
@@ -266,7 +271,8 @@ def add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
     if not (run / FOLDER).is_dir() or not (run / CONFIG).is_file():
         raise refuse("RUN", str(run), f"the folder of a run that launcher={SITES} has started")
     values = read_stored(run / CONFIG)
-    site, entries = read_site(name, entry), values["launcher"]["sites"]
+    site = read_site(name, entry)
+    entries = values["launcher"]["sites"]
     if name in entries:
         raise SettingError(f"the run has a site {name} already, with {site_path(run, name)}.")
     check_site(values, name, site)
@@ -276,7 +282,8 @@ def add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
     file = write_site_file(run, values, name)
     text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
     write_atomically(run / CONFIG, text, private=True)
-    said, share = [_next_step(run, file, site)], file.share
+    said = [_next_step(run, file, site)]
+    share = file.share
     if share.slot is None and values["algorithm"].get("max_learners"):
         said += ["warning: algorithm.max_learners is reached, so it is let in once a site is gone"]
     if share.count == 1 and any(other.dataset == share.dataset for other in others):

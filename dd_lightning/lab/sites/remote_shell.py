@@ -12,7 +12,7 @@ import re
 import shlex
 
 from dd_lightning.errors import ExitCode
-from dd_lightning.masking import mask, mask_command, mask_text
+from dd_lightning.settings.masking import mask, mask_command, mask_text
 
 REMOTE_SHELL = "bash -s"
 HEARTBEAT_S = 10  # between two empty lines, which show that the link is alive

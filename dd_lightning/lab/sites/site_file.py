@@ -35,15 +35,16 @@ from dd_lightning.lab.launch.resuming.steering import has_one_rate
 from dd_lightning.lab.launch.settings import Experiment, check_site, is_streamed
 from dd_lightning.lab.launch.starter import KEYS
 from dd_lightning.protocol import read_struct
+from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.syncer.parts import syncer_folders
 from dd_lightning.transport import LEARNER, Address, Ports, key_file, load_dial_keys, parse_address
 from dd_lightning.transport.addresses import EVERYWHERE, all_addresses
 from dd_lightning.transport.keys import fingerprint, make_private_folder
 from dd_lightning.version import __version__
-from dd_lightning.yaml_files import read_yaml
 
 FORMAT = 3  # 1 and 2 had no `own`
-FOLDER, SUFFIX = "sites", ".site"
+FOLDER = "sites"
+SUFFIX = ".site"
 # The oldest release that reads this format and speaks this protocol. A file names it in place of
 # its writer, because 0.7.0 refuses a file whose `version` is above its own.
 OLDEST_READER = "0.7.0"
@@ -180,7 +181,8 @@ def site_path(run: Path, name: str) -> Path:
 
 def settings_of_site(values: Mapping[str, Any], name: str) -> dict[str, Any]:
     """Return a site's settings. They omit the other sites, the mirror, and all loggers but CSV."""
-    launcher, loggers = values["launcher"], values["logger"] or {}
+    launcher = values["launcher"]
+    loggers = values["logger"] or {}
     at_home = ("sites", "address", "ssh_command", "resume", "mirror", "metrics", "recovery_key")
     noted = ("changed", "ranks", "other_syncers")
     own = {key: value for key, value in launcher.items() if key not in (*at_home, *noted)}
@@ -195,7 +197,8 @@ def settings_of_site(values: Mapping[str, Any], name: str) -> dict[str, Any]:
 
 def write_site_file(run: Path, values: Mapping[str, Any], name: str) -> SiteFile:
     """Write one site's file. The syncer must have started, so that its address is known."""
-    launcher, settings = values["launcher"], settings_of_site(values, name)
+    launcher = values["launcher"]
+    settings = settings_of_site(values, name)
     key = read_yaml(key_file(run / KEYS, LEARNER, name))
     address = launcher.get("address") or ",".join(map(_own_address, syncer_folders(run)))
     if "," not in address:
@@ -211,7 +214,9 @@ class FileWatch:
     """Notices when a site's file is replaced. `read` is how that file is read."""
 
     def __init__(self, path: Path, read: Callable[[Path], SiteFile] = SiteFile.read) -> None:
-        self._path, self._read, self._seen_ns = path, read, 0
+        self._path = path
+        self._read = read
+        self._seen_ns = 0
 
     def new_file(self) -> SiteFile | None:
         """Return the file if it has changed since the last call. Raises SettingError."""
@@ -219,7 +224,8 @@ class FileWatch:
             changed_ns = self._path.stat().st_ctime_ns
         except OSError:  # a site may run on without it
             return None
-        is_new, self._seen_ns = changed_ns != self._seen_ns, changed_ns
+        is_new = changed_ns != self._seen_ns
+        self._seen_ns = changed_ns
         return self._read(self._path) if is_new else None
 
 

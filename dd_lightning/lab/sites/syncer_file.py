@@ -21,10 +21,10 @@ from dd_lightning.lab.launch.processes import Child, Interrupt, scrubbed_environ
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.sites.site_file import FOLDER, write_private
 from dd_lightning.protocol import read_struct
+from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.transport import SYNCER_FILE, Address, Ports, parse_address, part_folder
 from dd_lightning.transport.keys import ALLOWED_FILE, SYNCER, fingerprint, make_private_folder
 from dd_lightning.version import __version__
-from dd_lightning.yaml_files import read_yaml
 
 FORMAT = 1
 WATCH_S = 0.1
@@ -63,7 +63,8 @@ def is_syncer_file(path: Path) -> bool:
 
 def write_syncer_files(run: Path, settings: Settings) -> list[str]:
     """Write a file for each syncer in `launcher.other_syncers`. Return what to tell the user."""
-    launcher, count = settings.launcher, settings.experiment.syncers
+    launcher = settings.launcher
+    count = settings.experiment.syncers
     said = []
     for index, address in enumerate(launcher.other_syncers or (), 1):
         folder = part_folder(run, index, count) / "syncer"

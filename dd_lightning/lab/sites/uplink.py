@@ -13,7 +13,6 @@ import msgspec
 
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.lab.launch.configuration.site_settings import RUN_DATASET
-from dd_lightning.masking import mask_text
 from dd_lightning.protocol.sites.site_states import QUEUED
 from dd_lightning.records import ACCOUNT, Account
 from dd_lightning.records.site_reports import (
@@ -23,6 +22,7 @@ from dd_lightning.records.site_reports import (
     SiteReport,
     kind_of,
 )
+from dd_lightning.settings.masking import mask_text
 from dd_lightning.transport import DialKeys, OperatorChannel, each_syncer, locate, lookup
 from dd_lightning.transport.keys import about_keys
 from dd_lightning.transport.learner_channel import KeyRefused

@@ -22,6 +22,7 @@ from typing import IO, Any, NamedTuple
 
 import torch
 
+from dd_lightning.host.locks import are_supported, could_lock, lock, try_lock, unlock
 from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.checkpoints import packed, restore_rng, rng_states, unpacked
 from dd_lightning.learner.data.overwrites import before_first_overwrite
@@ -29,7 +30,6 @@ from dd_lightning.learner.data.randomness import is_same_state
 from dd_lightning.learner.guesses.code import names_used
 from dd_lightning.learner.guesses.prepare_inputs import inputs_digest
 from dd_lightning.lightnings import PACKAGES
-from dd_lightning.locks import are_supported, could_lock, lock, try_lock, unlock
 from dd_lightning.scheduler import RUN_CONFIG
 
 log = logging.getLogger(__name__)

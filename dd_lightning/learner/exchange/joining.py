@@ -14,7 +14,8 @@ from typing import Any
 from torch import nn
 
 from dd_lightning.algorithm.sums import keep_from_forks
-from dd_lightning.gpus import about_unusable_gpus
+from dd_lightning.host.gpus import about_unusable_gpus
+from dd_lightning.hub_models.pretrained_files import pack
 from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.attachment import Attachment
 from dd_lightning.learner.checks.ranks import require_same_tensors
@@ -27,13 +28,12 @@ from dd_lightning.learner.group import Group
 from dd_lightning.learner.group_session import FollowingSession, LeadingSession
 from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.values import GroupValues, ModelValues
-from dd_lightning.masking import mask
-from dd_lightning.pretrained_files import pack
 from dd_lightning.protocol import CutLink, Join, LearnerLink, StateLink, checksum, join_of_cut
 from dd_lightning.protocol.accounts import in_batches
 from dd_lightning.protocol.delivery.last_download import DownloadingLink
 from dd_lightning.protocol.model.model_files import FilesLink
 from dd_lightning.scheduler import RUN_CONFIG
+from dd_lightning.settings.masking import mask
 from dd_lightning.version import __version__
 
 Session = LearnerSession | FollowingSession
@@ -191,7 +191,9 @@ class Joining:
             pid=os.getpid(),
             gpu_memory_gb=values.gpu_memory_gb,
             uses_adam=all(
-                "betas" in group for one in self.optimizers for group in one.param_groups
+                "betas" in group
+                for optimizer in self.optimizers
+                for group in optimizer.param_groups
             ),
         )
 

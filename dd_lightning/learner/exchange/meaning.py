@@ -12,8 +12,8 @@ from typing import Any
 
 from torch import nn
 
+from dd_lightning.hub_models.pretrained import describe, find_pretrained, plain
 from dd_lightning.learner.options import Options, is_batch_size
-from dd_lightning.pretrained import describe, find_pretrained, plain
 from dd_lightning.protocol import checksum
 
 MOST_SHOWN = 60  # characters of a value; a longer one is cut, and gets a digest

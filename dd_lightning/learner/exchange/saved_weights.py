@@ -15,7 +15,9 @@ from dd_lightning.learner.attachment import Attachment
 from dd_lightning.protocol.layout import interleaved
 from dd_lightning.protocol.messages import Saved
 
-KEY, DIGEST = "weights", "weights_digest"  # in a learner's state
+# Keys in a learner's state.
+KEY = "weights"
+DIGEST = "weights_digest"
 TABLES = ("versions", "pending", "contents")  # of `Saved`, by fragment
 
 

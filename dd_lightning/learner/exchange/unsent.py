@@ -51,7 +51,8 @@ def save_unsent(file: Path, syncer: Attachment, welcome: Welcome, reason: str) -
     Raises:
         OutageError: the disk refuses.
     """
-    core, link = syncer.core, syncer.link
+    core = syncer.core
+    link = syncer.link
     part = {
         "is_whole": True,  # also with several syncers
         "join": msgspec.json.encode(replace(link.first_join, sizes=link.sizes)).decode(),
@@ -81,7 +82,7 @@ class SavedValues:
     def __init__(self, fragments: list[dict[str, Tensor]], buffers: list[str]) -> None:
         self._fragments = fragments
         self.buffers = frozenset(buffers)
-        self._dtypes = {name: one.dtype for each in fragments for name, one in each.items()}
+        self._dtypes = {name: tensor.dtype for each in fragments for name, tensor in each.items()}
 
     def place(self, *_: Any) -> None:
         """Do nothing, because the tensors were saved by fragment."""
@@ -115,7 +116,7 @@ class SavedLink(LearnerLink):
         self.disconnected("")
         self.first_join = join
         self._number = welcome.number + UNANSWERED_JOINS
-        self._actions = [one for one in self._actions if isinstance(one, Deliver)]
+        self._actions = [action for action in self._actions if isinstance(action, Deliver)]
 
 
 def _attach(part: Mapping[str, Any], reason: str, runtime: SocketRuntime) -> Attachment:

@@ -20,12 +20,12 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from dd_lightning.algorithm import canonical_name
+from dd_lightning.hub_models.pretrained import describe, find_pretrained
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.shards import full_shape
 from dd_lightning.learner.state.entries import is_plain
 from dd_lightning.learner.state.watch import Watch
 from dd_lightning.learner.values import ModelValues
-from dd_lightning.pretrained import describe, find_pretrained
 from dd_lightning.protocol import (
     MOST_EXTRA_BYTES,
     SMALL_CONSTANT_BYTES,

@@ -15,7 +15,9 @@ from dd_lightning.protocol.run_state import SyncerPlugin
 
 COMPARED = 8  # earlier learners with which each one is compared
 MOST_RATIO = 1.25  # between the lengths of two trainings
-LEAST_LEAKED, LEAST_SHARE = 5, 0.25  # of the compared samples; fewer may be duplicates in the data
+# Fewer leaked samples, or a smaller share of the compared ones, may be duplicates in the data.
+LEAST_LEAKED = 5
+LEAST_SHARE = 0.25
 UNEQUAL = (
     "learner {0} trains for {1} {unit}, and learner {2} for {3}. The longer training ends alone, "
     "and the model then forgets the other learner's data. Bound all by the same steps instead of "
@@ -112,7 +114,7 @@ def repeated_share(own: Sequence[int], theirs: Sequence[int], is_part: bool) -> 
     """Return the share of samples that two streams have in common, or 0 if chance explains it."""
     known_upto = min(max(own), max(theirs))
     ours, others = (
-        {key: place for place, key in enumerate(one for one in keys if one <= known_upto)}
+        {key: place for place, key in enumerate(found for found in keys if found <= known_upto)}
         for keys in (own, theirs)
     )
     common = [(place, others[key]) for key, place in ours.items() if key in others]

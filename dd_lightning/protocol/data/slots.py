@@ -39,7 +39,9 @@ class DataSlots:
             if is_taken and self.retry_s(now):
                 return
             del self._queue[join.learner]
-            others = {name: one for name, one in self._promised.items() if one != slot}
+            others = {
+                name: promised for name, promised in self._promised.items() if promised != slot
+            }
             self._promised = others | {join.learner: slot}
         given = SlotGiven(run_id=run.run_id, index=slot % count, count=count, seed=run.config.seed)
         run.say(session, given)
@@ -86,7 +88,9 @@ class DataSlots:
     def retry_s(self, now: float) -> float:
         """Return for how long it is worth asking again, since a slot may become free; or 0."""
         config = self.run.config
-        holders = [one for one, slot in self.run.slots.items() if slot < config.num_data_slots]
+        holders = [
+            learner for learner, slot in self.run.slots.items() if slot < config.num_data_slots
+        ]
         holders = [learner for learner in holders if not self._is_kept_for(learner, now)]
         waits = [at_s - now for at_s in map(self._free_from_s, holders) if at_s < math.inf]
         return max(0.0, *waits) + 2 * max(config.timeouts.rejoin, SILENT_S) if waits else 0.0

@@ -27,7 +27,9 @@ LEAST_BF16_TILE = 256  # narrower strips cost little, and are computed alike on 
 LEAST_MERGES = 3  # that are judged together, so that a single slow one decides nothing
 SPARE = 1.25  # wider strips must fit even if they take so many times as long as expected
 MOST_PATIENCE = 64  # cycles that wider strips must have fitted for
-ALIKE_COSINE, ALIKE_CYCLES = 0.75, 8  # learners that agree so much for so long get a note
+# Learners that agree so much for so long get a note.
+ALIKE_COSINE = 0.75
+ALIKE_CYCLES = 8
 
 
 @dataclass(frozen=True, slots=True)

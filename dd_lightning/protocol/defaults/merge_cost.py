@@ -23,7 +23,8 @@ CONTRIBUTION_S = {"none": 0.65, "bf16": 0.55, "int8": 0.3}  # for each contribut
 FEW_BITS_S = 0.25  # the same under every other codec
 OUTER_STEP_S = 0.9  # once in a merge, with the new version's bytes
 WHITENING_S = 0.8  # the passes over memory, beside the products
-TENSOR_S, TENSOR_BYTES = 0.0017, 1.3e5  # on one thread, for each tensor that is at least so large
+TENSOR_S = 0.0017  # on one thread, for each tensor of at least `TENSOR_BYTES`
+TENSOR_BYTES = 1.3e5
 LEAST_S = 0.001  # of any merge
 USUAL_TENSORS = 400  # of a model that is known only by its size
 

@@ -69,4 +69,4 @@ class Meaning:
 
 
 def _printable(text: str) -> str:
-    return "".join(one if one.isprintable() else " " for one in text[:4000])
+    return "".join(letter if letter.isprintable() else " " for letter in text[:4000])

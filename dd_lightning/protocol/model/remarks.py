@@ -37,7 +37,7 @@ class Remarks(SyncerPlugin):
             self.run.withdraw(key)
 
     def _remark(self, member: Member, message: Remark, _: Any, now: float) -> None:
-        text = "".join(one if one.isprintable() else " " for one in message.text)
+        text = "".join(letter if letter.isprintable() else " " for letter in message.text)
         key = f"remark {text}"
         if message.is_note:
             if text not in self.run.notes and self._said[member.learner] < MOST_REMARKS:

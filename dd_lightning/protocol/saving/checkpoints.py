@@ -16,7 +16,9 @@ from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RunState
 from dd_lightning.protocol.saving.checkpoint_interval import checkpoint_interval_s
 
-DISK, MIRROR = "checkpoint", "mirror"  # keys of their problems
+# The keys under which the problems of the two places are kept.
+DISK = "checkpoint"
+MIRROR = "mirror"
 RETRY_S = (1.0, 60.0)  # first and longest pause after a failure
 RESTS = 4  # between two checkpoints the disk rests so many times as long as the longest write
 CHECKPOINTS_A_COPY = 20

@@ -16,7 +16,7 @@ MOST_REPLACED = 32  # machines that are remembered after they were replaced
 
 def forget_replaced(run: RunState, lost_work: LostWork) -> None:
     """Forget the replaced machines beyond `MOST_REPLACED`, the earliest first."""
-    replaced = [one for one in run.generations if one not in run.slots]
+    replaced = [name for name in run.generations if name not in run.slots]
     for learner in replaced[: max(0, len(replaced) - MOST_REPLACED)]:
         is_awaited = learner == run.initial_from and not run.initialized
         if not (is_awaited or learner in run.config.planned or lost_work.is_unsettled(learner)):
@@ -34,7 +34,7 @@ def was_forgotten(run: RunState, join: Join) -> bool:
 
 
 def _forget(run: RunState, learner: str) -> None:
-    for account in [one for one in run.accounts.values() if one.learner == learner]:
+    for account in [account for account in run.accounts.values() if account.learner == learner]:
         account.ended = account.ended or "dead"
         account.close(run.book_loss)
         run.fold(account)
@@ -54,5 +54,5 @@ def _forget(run: RunState, learner: str) -> None:
         run.initial_from = None
     run.begins_anew.discard(learner)
     run.sessions = {name: bound for name, bound in run.sessions.items() if bound[0] != learner}
-    for key in [one for one in run.warned if one.partition(" ")[2] == learner]:
+    for key in [key for key in run.warned if key.partition(" ")[2] == learner]:
         run.end_problem(key)

@@ -290,7 +290,8 @@ class Shards:
             case Linked(address):
                 shard.address = address
                 shard.unreached = ""
-                part, config = (index, self._count), run.config.to_dict()
+                part = (index, self._count)
+                config = run.config.to_dict()
                 identity = (run.run_id, run.start.began_ms, __version__)
                 shard.link.send(said.Begin(part, *identity, config, self._is_set_up))
                 shard.link.send(said.Allow(self._allowed))

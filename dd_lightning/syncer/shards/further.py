@@ -215,7 +215,8 @@ class FurtherSyncer:
     # ------------------------------------------------------------------ learners and operators
 
     def _receive(self, arrival: Arrival) -> None:
-        session, message = arrival.session, arrival.message
+        session = arrival.session
+        message = arrival.message
         index, count = self._settings.config.part
         if isinstance(message, BetweenSyncers) and self._channel.is_syncer(session):
             self._take_order(session, message)

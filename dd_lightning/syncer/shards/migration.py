@@ -167,7 +167,9 @@ def _joined_learners(cores: Sequence[Mapping[str, Any]]) -> State:
     for core in cores:
         for learner, record in core.get("health", {}).items():
             records = (health.get(learner, record), record)
-            health[learner] = max(records, key=lambda one: (bool(one["kept_out"]), one["in_a_row"]))
+            health[learner] = max(
+                records, key=lambda record: (bool(record["kept_out"]), record["in_a_row"])
+            )
     generations = {
         learner: max(core["generations"].get(learner, 0) for core in cores)
         for learner in cores[0]["generations"]

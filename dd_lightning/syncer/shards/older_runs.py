@@ -54,17 +54,17 @@ class SavedStep:
             step_of(state),
             state.get("step_tolerance", state["config"]["algorithm"]["sync_every"]),
             state.get("is_mixed", False),
-            " ".join(sorted(f"{one['incarnation']}:{one['odometer']}" for one in last)),
+            " ".join(sorted(f"{account['incarnation']}:{account['odometer']}" for account in last)),
         )
 
 
 def are_of_one_step(parts: Sequence[SavedStep]) -> bool:
     """Return whether these checkpoints, one of each syncer, form one model."""
-    if len(parts) == 1 or (parts[0].finished_by and len({one.finished_by for one in parts}) == 1):
+    if len(parts) == 1 or (parts[0].finished_by and len({part.finished_by for part in parts}) == 1):
         return True
-    steps = [one.step for one in parts]
-    is_near = max(steps) - min(steps) <= min(one.tolerance for one in parts)
-    return is_near and not any(one.is_mixed for one in parts)
+    steps = [part.step for part in parts]
+    is_near = max(steps) - min(steps) <= min(part.tolerance for part in parts)
+    return is_near and not any(part.is_mixed for part in parts)
 
 
 def common_checkpoint(
@@ -77,23 +77,23 @@ def common_checkpoint(
         at_most: only checkpoints at or before this step count.
     """
     allowed = [
-        {key: one for key, one in history.items() if at_most is None or one.step <= at_most}
+        {key: info for key, info in history.items() if at_most is None or info.step <= at_most}
         for history in histories
     ]
     if not all(allowed):
         return None
     for key, first in allowed[0].items():
         keys = [key, *(_nearest(history, first) for history in allowed[1:])]
-        if are_of_one_step([history[one] for history, one in zip(allowed, keys, strict=True)]):
+        if are_of_one_step([history[key] for history, key in zip(allowed, keys, strict=True)]):
             return keys
     return None
 
 
 def _nearest(history: Mapping[Key, SavedStep], wanted: SavedStep) -> Key:
     def distance(key: Key) -> tuple[bool, bool, int]:
-        one = history[key]
-        fits = are_of_one_step([wanted, one])
-        return not fits, one.finished_by != wanted.finished_by, abs(one.step - wanted.step)
+        saved = history[key]
+        fits = are_of_one_step([wanted, saved])
+        return not fits, saved.finished_by != wanted.finished_by, abs(saved.step - wanted.step)
 
     return min(history, key=distance)
 
@@ -101,9 +101,10 @@ def _nearest(history: Mapping[Key, SavedStep], wanted: SavedStep) -> Key:
 def saved_steps(folder: Path) -> dict[str, SavedStep]:
     """Return the steps of a `syncer/` folder's older checkpoints by file name, newest first."""
     found = {}
-    for one in filter(lambda info: not part_names(folder / info.file), read_history(folder)):
+    for older in filter(lambda info: not part_names(folder / info.file), read_history(folder)):
         with contextlib.suppress(FileNotFoundError):  # a live syncer has thinned it out
-            found[one.file] = _read_step(folder / one.file, (folder / one.file).stat().st_mtime_ns)
+            file = folder / older.file
+            found[older.file] = _read_step(file, file.stat().st_mtime_ns)
     return found
 
 
@@ -120,12 +121,12 @@ def choose_common(histories: Sequence[Mapping[str, SavedStep]], at_most: int | N
     """
     names = common_checkpoint(histories, at_most)
     steps = [
-        sorted({one.step for one in history.values() if at_most is None or one.step <= at_most})
+        sorted({info.step for info in history.values() if at_most is None or info.step <= at_most})
         for history in histories
     ]
     if names is not None and (histories[0][names[0]].step or not all(map(any, steps))):
         return names
-    listed = "; ".join(f"syncer {index} has {one or 'none'}" for index, one in enumerate(steps))
+    listed = "; ".join(f"syncer {index} has {held or 'none'}" for index, held in enumerate(steps))
     raise SettingError(
         f"the syncers have no trained checkpoint of a common step ({listed}). To combine parts of "
         "different steps all the same, give `dd-lightning export` or `dd-lightning rollback` "
@@ -147,7 +148,7 @@ def is_older(checkpoint: Path) -> bool:
 def folders_beside(folder: Path, count: int) -> list[Path]:
     """Return the `syncer/` folder of each of so many syncers, given that of the first."""
     own = each_syncer(str(whole_run(folder.parent)), count)
-    return [folder, *(Path(one) / "syncer" for one in own[1:])]
+    return [folder, *(Path(other) / "syncer" for other in own[1:])]
 
 
 def older_files(folder: Path, count: int, at_most: int | None = None) -> list[Path]:
@@ -183,7 +184,7 @@ def disagreements(cores: Sequence[Mapping[str, Any]]) -> list[str]:
     said = []
     saved = [SavedStep.of(core) for core in cores]
     if "cut" not in cores[0] and not are_of_one_step(saved):
-        said.append(f"the syncers' parts are of different steps: {[one.step for one in saved]}.")
+        said.append(f"the syncers' parts are of different steps: {[part.step for part in saved]}.")
     if len({core.get("rollbacks", 0) for core in cores}) > 1:
         said.append("only some of the syncers' parts were rolled back.")
     tokens = [round(core.get("tokens_merged", 0)) for core in cores]

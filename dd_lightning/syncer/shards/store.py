@@ -108,7 +108,8 @@ class Store:
         assert isinstance(header, OF_A_FRAGMENT) and self.set_up is not None
         if isinstance(header, Contributed):
             return said.Uploaded(arrival.session, header)
-        layout, algorithm = self.set_up.layout, self._config.algorithm
+        layout = self.set_up.layout
+        algorithm = self._config.algorithm
         try:
             values: Any = self._fragments.open(header, arrival.payload, layout, algorithm)
         except PayloadError as error:
@@ -208,7 +209,8 @@ class Store:
             assert self.set_up is not None
             if self.set_up.part is None:
                 self._wait_until(lambda: self._has_jobs)  # so all first weights are here
-                path, module = None, self._make_module(None)
+                path = None
+                module = self._make_module(None)
             else:
                 path = self._find(self.set_up.part)
                 module = self._make_module(path)
@@ -243,7 +245,8 @@ class Store:
         return path
 
     def _make_module(self, path: Path | None) -> SyncerModule:
-        set_up, config = self.set_up, self._config
+        set_up = self.set_up
+        config = self._config
         assert set_up is not None
         restored = None if path is None else read_checkpoint(path)
         if restored is not None and not set_up.uses_held:

@@ -26,7 +26,7 @@ from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.report.stored_rows import benchmark_file
 from dd_lightning.lab.report.stored_settings import flatten
 from dd_lightning.protocol.defaults.automatic import decide
-from dd_lightning.yaml_files import read_yaml
+from dd_lightning.settings.yaml_files import read_yaml
 from tests.pages import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

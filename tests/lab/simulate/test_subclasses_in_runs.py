@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from dd_lightning.algorithm import CODECS
-from dd_lightning.deprecated_algorithm import Balanced, Layer, Strided, TensorRuns
+from dd_lightning.compatibility.deprecated_algorithm import Balanced, Layer, Strided, TensorRuns
 from dd_lightning.lab.api import launch
 from dd_lightning.lab.launch.task import load_trained, untrained
 from dd_lightning.records import read_tape

@@ -22,11 +22,11 @@ from dd_lightning.lab.sites.changes import current_settings, write_changes
 from dd_lightning.lab.sites.home import HomeHost
 from dd_lightning.lab.sites.site_file import site_path, write_site_file
 from dd_lightning.records.site_reports import SiteReports
+from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.resuming import continued
 from dd_lightning.syncer.settings import load_config
 from dd_lightning.tasks.optimizer import OptimizerConfig, optimizer_of
 from dd_lightning.transport.keys import add_keys, revoke_keys
-from dd_lightning.yaml_files import read_stored
 from tests.sites import settings_of, write_run
 from tests.trainers import QUIET
 from tests.unit.test_launch_settings import resolved

@@ -21,7 +21,8 @@ from dd_lightning.transport import (
     part_folder,
 )
 
-ASK_S, LOOK_S = 5.0, 0.5
+ASK_S = 5.0
+LOOK_S = 0.5
 END_S = 10.0  # they have nothing to save
 
 
@@ -29,7 +30,8 @@ class OtherSyncers:
     """Follows these jobs by their files in the run's folder, and ends them with the run."""
 
     def __init__(self, settings: Settings, folder: Path) -> None:
-        self._folder, self._count = folder, settings.experiment.syncers
+        self._folder = folder
+        self._count = settings.experiment.syncers
         self._numbers = range(1, self._count if settings.launcher.is_cluster else 1)
 
     def _codes(self) -> dict[int, int]:

@@ -38,8 +38,9 @@ def syncer_options(settings: Settings, index: int = 0) -> dict[str, Any]:
     """Return `launcher.syncer`, with the model's cores and memory where the user names none."""
     from dd_lightning.syncer.machine import request_for  # imports torch
 
-    launcher, parameters = settings.launcher, settings.launcher.parameters or 0
-    given = {str(name).replace("-", "_"): one for name, one in (launcher.syncer or {}).items()}
+    launcher = settings.launcher
+    parameters = settings.launcher.parameters or 0
+    given = {str(name).replace("-", "_"): value for name, value in (launcher.syncer or {}).items()}
     config = with_expected_merge(settings.syncer_for(parameters), settings.values)
     request = request_for(
         config, parameters, settings.experiment.syncers, has_half_weights=has_half_weights(settings)
@@ -54,7 +55,8 @@ def syncer_options(settings: Settings, index: int = 0) -> dict[str, Any]:
 
 def about_syncer_job(settings: Settings) -> str:
     """Return a line that shows the CPUs and memory requested for the syncer's job, as settings."""
-    options, launcher = syncer_options(settings), settings.launcher
+    options = syncer_options(settings)
+    launcher = settings.launcher
     names = [name for name in ("cpus_per_task", "num_cpus", "mem", "memory") if options.get(name)]
     asked = " ".join(f"launcher.syncer.{name}={options[name]}" for name in names) or "the defaults"
     is_guess = not launcher.parameters and AUTO in (launcher.syncer or {}).values()

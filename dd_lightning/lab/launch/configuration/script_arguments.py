@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dd_lightning.masking import mask_text
+from dd_lightning.settings.masking import mask_text
 
 OPTION = re.compile(r"--?[A-Za-z_]")  # a negative number is a value
 SETTING = re.compile(r"[+~]*([A-Za-z_][\w./@-]*)=")  # as Hydra takes them

@@ -9,7 +9,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from dd_lightning.lab.launch.configuration.site_settings import RANKS, SITES, sites_of
-from dd_lightning.yaml_files import read_stored
+from dd_lightning.settings.yaml_files import read_stored
 
 
 def values_of(config: DictConfig, throw_on_missing: bool = False) -> Any:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from dd_lightning.masking import mask_text
+from dd_lightning.settings.masking import mask_text
 
 TAIL_BYTES = 65536
 MOST_REASON = 500  # characters; the log has the rest

@@ -45,7 +45,8 @@ def syncer_arguments(
     Args:
         address: where it listens; "": as `launcher.listen` says.
     """
-    launcher, count = settings.launcher, settings.experiment.syncers
+    launcher = settings.launcher
+    count = settings.experiment.syncers
     listen = address or with_later_port(launcher.listen, PORTS_A_SYNCER * index)
     words = ["--listen", listen, "--run-dir", str(run), "--config", str(run / SYNCER_CONFIG)]
     if count > 1:

@@ -27,10 +27,10 @@ from dd_lightning.lab.launch.configuration.syncer_settings import (
 from dd_lightning.lab.launch.resuming.steering import is_among, is_steerable, of_site
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import CONFIG, SYNCER_CONFIG
-from dd_lightning.masking import mask
 from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records import SUMMARY
+from dd_lightning.settings.masking import mask
 
 ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
 

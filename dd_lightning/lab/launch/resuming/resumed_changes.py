@@ -22,10 +22,10 @@ from dd_lightning.lab.launch.resuming.steering import (
     of_site,
 )
 from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.masking import mask
 from dd_lightning.protocol import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records import TAPE, TapeWriter, last_second
+from dd_lightning.settings.masking import mask
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.status import without_paths
 

@@ -18,8 +18,8 @@ from dd_lightning.files import local_path, write_atomically
 from dd_lightning.lab.launch.jobs.syncers import SYNCER_CONFIG, make_folders
 from dd_lightning.lab.launch.starter import CONFIG
 from dd_lightning.lab.launch.view import setting_as_typed
-from dd_lightning.masking import bare_url
 from dd_lightning.records import SUMMARY
+from dd_lightning.settings.masking import bare_url
 from dd_lightning.syncer.folder import RunLock, read_started
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror_claims import is_superseded, lacking
@@ -80,8 +80,10 @@ def follow_mirror(run: Path, url: str, given_key: str | None, say: Callable[[str
     key_file = run / RECOVERY_KEY if given_key is None else local_path(SETTING, given_key)
     if given_key is not None:
         _own_key(run, given_key)
-    count, folder = parts_in(run), run / "syncer"
-    mirror, mirrored = Mirror(url, part_name(0, count) if count > 1 else ""), Contents()
+    count = parts_in(run)
+    folder = run / "syncer"
+    mirror = Mirror(url, part_name(0, count) if count > 1 else "")
+    mirrored = Contents()
     with _quiet(), contextlib.suppress(MirrorError):  # the syncer warns, and compares later
         mirrored = within(GLANCE_S, mirror.contents)
     if is_superseded(folder, mirrored):
@@ -157,7 +159,7 @@ def _set_aside(folder: Path, say: Callable[[str], None]) -> None:
     """Keep a `syncer/` folder's own checkpoints, whose names the mirror's may have too."""
     if history := read_history(folder):
         names = (folder.with_name(f"syncer.{number}.old") for number in itertools.count(1))
-        kept = folder.rename(next(one for one in names if not one.exists()))
+        kept = folder.rename(next(path for path in names if not path.exists()))
         say(f"this folder's own checkpoints, with {history[0].tokens:,} tokens, are kept in {kept}")
 
 

@@ -22,9 +22,9 @@ from dd_lightning.lab.launch.configuration.command_line import with_open_keys
 from dd_lightning.lab.launch.configuration.site_settings import with_sites
 from dd_lightning.lab.launch.configuration.syncer_settings import ALIASES, OPEN, REFUSED, value_at
 from dd_lightning.protocol import SyncerConfig
+from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.syncer.resuming import continued
 from dd_lightning.syncer.settings import load_config
-from dd_lightning.yaml_files import read_yaml
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

@@ -5,7 +5,7 @@ import os
 import pytest
 import torch
 
-from dd_lightning import cores, gpus
+from dd_lightning.host import cores, gpus
 from dd_lightning.lab.launch import inner_of
 from dd_lightning.lab.launch.jobs.devices import devices_of
 from tests.small_models import small

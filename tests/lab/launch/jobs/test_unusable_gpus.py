@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from dd_lightning import gpus
 from dd_lightning.commands import doctor, rehearsal
+from dd_lightning.host import gpus
 from dd_lightning.lab.commands import run
 from dd_lightning.lab.launch import Interrupt, ProcessStarter, check_settings
 from dd_lightning.lab.launch.jobs import devices

@@ -129,7 +129,8 @@ def also_with_dtype_names(
         return from_name(given)
 
     def decorate(codec: Any) -> Any:
-        exact_decode, exact_num_bytes = codec.decode, codec.num_bytes
+        exact_decode = codec.decode
+        exact_num_bytes = codec.num_bytes
 
         @functools.wraps(exact_decode)
         def decode(self: Any, buffer: Any, shape: Any, dtype: Any = default) -> Any:
@@ -139,7 +140,8 @@ def also_with_dtype_names(
         def num_bytes(self: Any, shape: Any, dtype: Any = default) -> Any:
             return exact_num_bytes(self, shape, read(dtype))
 
-        codec.decode, codec.num_bytes = decode, num_bytes
+        codec.decode = decode
+        codec.num_bytes = num_bytes
         return codec
 
     return decorate
@@ -163,7 +165,8 @@ def also_from_layout(make_merger: Callable[..., Any]) -> Callable[[F], F]:
         @functools.wraps(init)
         def either(self: Any, *args: Any, **kwargs: Any) -> None:
             if "layout" in kwargs or (args and type(args[0]).__name__ == "Layout"):
-                args, kwargs = convert(*args, **kwargs), {}
+                args = convert(*args, **kwargs)
+                kwargs = {}
             init(self, *args, **kwargs)
 
         return cast(F, either)
@@ -200,7 +203,9 @@ def table(profile: Any) -> list[dict[str, str]]:
     for region in dict.fromkeys(profile.learner_regions if profile.needs_proxy else ()):
         link = profile.link(region)
         row = {"region": region, "syncer_region": profile.syncer_region}
-        for name in (one for one in link.__struct_fields__ if one not in ("scale", "connections")):
+        for name in (
+            field for field in link.__struct_fields__ if field not in ("scale", "connections")
+        ):
             value = getattr(link, name)
             text = f"{value:g}" if isinstance(value, float) else str(value)
             row[name] = text + "*" * (name in profile.assumed)

@@ -17,7 +17,7 @@ from dd_lightning.algorithm.checks import (
     refuse,
     resolve,
 )
-from dd_lightning.deprecated import warn
+from dd_lightning.compatibility.deprecated import warn
 
 if TYPE_CHECKING:
     from torch import Tensor, dtype, nn

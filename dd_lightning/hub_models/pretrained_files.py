@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from dd_lightning.algorithm import canonical_name
 from dd_lightning.errors import SettingError
-from dd_lightning.pretrained import find_pretrained
+from dd_lightning.hub_models.pretrained import find_pretrained
 from dd_lightning.protocol.model.model_files import MOST_FILES_BYTES
 
 log = logging.getLogger(__name__)

@@ -18,6 +18,10 @@ from typing import Any
 
 # Each folder has these modules, which a release had one folder up. New modules need no entry.
 FOLDERS = {
+    "compatibility": ["deprecated", "deprecated_algorithm", "moved_modules"],
+    "host": ["cores", "gpus", "locks"],
+    "settings": ["masking", "yaml_files"],
+    "hub_models": ["pretrained", "pretrained_files"],
     "protocol.defaults": ["automatic", "merge_choice", "merge_cost"],
     "protocol.model": ["fates", "meaning", "model_files", "remarks"],
     "protocol.data": ["slots", "slot_link", "data_comparison"],
@@ -96,11 +100,19 @@ FOLDERS = {
         "syncer_job",
     ],
 }
-HOMES = {
-    f"dd_lightning.{folder.rpartition('.')[0]}.{module}": f"dd_lightning.{folder}.{module}"
-    for folder, modules in FOLDERS.items()
-    for module in modules
-}
+
+
+def _find_homes() -> dict[str, str]:
+    """Map the former name of each moved module to its name of today."""
+    homes = {}
+    for folder, modules in FOLDERS.items():
+        package = f"dd_lightning.{folder}"
+        parent = package.rpartition(".")[0]
+        homes |= {f"{parent}.{module}": f"{package}.{module}" for module in modules}
+    return homes
+
+
+HOMES = _find_homes()
 
 
 class MovedModules(importlib.abc.InspectLoader):

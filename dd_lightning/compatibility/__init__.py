@@ -1,0 +1,1 @@
+"""Keeps the names and import paths of earlier releases working."""

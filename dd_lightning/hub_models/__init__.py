@@ -1,0 +1,1 @@
+"""Hugging Face models inside a user's module: their description, and their files."""
