@@ -104,7 +104,7 @@ FOLDERS = {
 
 def _find_homes() -> dict[str, str]:
     """Map the former name of each moved module to its name of today."""
-    homes = {}
+    homes: dict[str, str] = {}
     for folder, modules in FOLDERS.items():
         package = f"dd_lightning.{folder}"
         parent = package.rpartition(".")[0]
