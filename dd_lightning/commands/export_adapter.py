@@ -64,16 +64,17 @@ def _complete(
             return None
 
     for name in embeddings.keys() - state.tensors.keys():
-        (method, like) = embeddings[name]
+        method, resized = embeddings[name]
         whole = rows.get(name)
-        missing = len(like) - (0 if whole is None else len(whole))
+        missing = len(resized) - (0 if whole is None else len(whole))
         if missing and source() is not None:
-            first = getattr(getattr(source(), method)(), name.rpartition(".")[2]).detach()[:missing]
+            layer = getattr(source(), method)()  # such as `get_input_embeddings()`
+            first = getattr(layer, name.rpartition(".")[2]).detach()[:missing]
             whole = first if whole is None else torch.cat([first.to(whole.dtype), whole])
         if whole is not None and digest_text(digest_of(whole)) == state.records[name].digest:
             tied = [
-                n
-                for n, record in state.records.items()
+                other
+                for other, record in state.records.items()
                 if (record.fate, record.same_as) == (Fate.TIED, name)
             ]
             state.tensors |= dict.fromkeys([name, *tied], whole)

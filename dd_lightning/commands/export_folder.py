@@ -72,7 +72,11 @@ def save_as_described(
     state.tensors |= learners
     for part, folder in folders.items():
         (out / folder).mkdir(parents=True, exist_ok=True)
-        rows = {n.removeprefix(part): row for n, row in files.rows.items() if n.startswith(part)}
+        rows = {
+            name.removeprefix(part): added
+            for name, added in files.rows.items()
+            if name.startswith(part)
+        }
         if part not in models:
             _save_layer(state.below(part), out / folder)
         elif models[part].get("adapters"):
@@ -110,7 +114,9 @@ def _write_files(
     files: ModelFiles, state: TrainedState, described: Mapping[str, Any], out: Path
 ) -> None:
     state.warn(files.left_out, "left out, since such files do not travel; copy them from a learner")
-    if not files.write(out) and (described.get("base") or described).get("library") != "diffusers":
+    has_written = files.write(out)
+    needs_tokenizer = (described.get("base") or described).get("library") != "diffusers"
+    if needs_tokenizer and not has_written:
         state.warnings.append(NO_TOKENIZER)
 
 

@@ -48,6 +48,7 @@ class TrainedState:
             split_name(info["name"])[0]: info["kind"] for info in theta.state["layout"]["tensors"]
         }
         required = {name for name in tensors if kinds[name] != "buffer"}
+        # A record describes a tensor. It carries the values too, unless a fragment has them.
         for name, record in records.items():
             is_averaged = record.fate == Fate.AVERAGED and record.why in ("", Why.CHANGES)
             is_in_layout = is_averaged or record.fate in (Fate.MERGED, Fate.CONSTANT)
@@ -159,15 +160,16 @@ class TrainedState:
     def _load(
         self, own: Mapping[str, Any], tensors: Mapping[str, Tensor], whose: str
     ) -> dict[str, Tensor]:
+        """Copy `tensors` into the target's `own`, and return those for which it has no place."""
         placed = {
             name: tensor for name, tensor in tensors.items() if name in own or name in self.required
         }
         load_into(own, placed, whose)
+        frozen = [name for name in own if name not in placed and self._digest(name)]
         differing = [
             name
-            for name, tensor in own.items()
-            if name not in placed and (digest := self._digest(name)) and not tensor.is_meta
-            if digest != digest_text(digest_of(tensor))
+            for name in frozen
+            if not own[name].is_meta and self._digest(name) != digest_text(digest_of(own[name]))
         ]
         self.warn(
             differing,

@@ -112,7 +112,9 @@ def rehearse(
     yield _bounded("shared memory", lambda: check_shared_memory(SHARED_MEMORY, has_gpus), timeout_s)
     found = _bounded("collectives", lambda: check_collectives(rank, timeout_s), timeout_s)
     yield found
-    for name, check in together.items() if found.works else ():
+    if not found.works:
+        together.clear()  # these checks need the collectives
+    for name, check in together.items():
         found = _bounded(name, functools.partial(on_device, check), timeout_s)
         yield found
         if found.hangs:  # the ranks are out of step
@@ -124,6 +126,7 @@ def rehearse(
 
 
 def _bounded(name: str, check: Callable[[], str], timeout_s: float) -> Finding:
+    """Run a check in a thread, which is left behind if the check hangs."""
     found = [Finding(name, False, f"no result within {timeout_s:g} s (--timeout)", hangs=True)]
 
     def run() -> None:

@@ -82,7 +82,9 @@ def main(argv: list[str]) -> int:
     else:
         done = _of_stopped_run(_first_folder(target), to, arguments.allow_mixed)
         print(_how_to_resume(Path(target)))
-    undo = ["dd-lightning", "rollback", target, *(["--key", arguments.key] * bool(arguments.key))]
+    undo = ["dd-lightning", "rollback", target]
+    if arguments.key:
+        undo += ["--key", arguments.key]
     print("to undo it:", shlex.join([*undo, "--to-checkpoint", done["left"]]))
     return 0
 

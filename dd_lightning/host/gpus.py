@@ -32,7 +32,9 @@ def showing_only(gpus: Sequence[str]) -> dict[str, str]:
 
 def sign_of_gpus() -> str:
     """Return what shows that this process was given a GPU, or "" if it was given none."""
-    if (booked := os.environ.get(name := gpu_variable())) is not None:
+    name = gpu_variable()
+    booked = os.environ.get(name)
+    if booked is not None:
         return "" if booked in HIDES_ALL else f"{name} is {booked!r}"
     return next((f"this machine has {file}" for file in gpu_files() if not _is_withheld(file)), "")
 

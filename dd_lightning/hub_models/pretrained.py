@@ -23,6 +23,7 @@ def find_pretrained(module: nn.Module) -> dict[str, Any]:
     """Return the outermost Hugging Face models in the module, by the prefix of their tensors."""
     found: dict[str, Any] = {}
     for path, child in module.named_modules():
+        # `canonical_name` takes a tensor's name, so a stand-in is added and removed again.
         prefix = canonical_name(f"{path}.x" if path else "x").removesuffix("x")
         is_inside = any(prefix.startswith(outer) for outer in found)
         if not is_inside and _library_class(child) is not None:

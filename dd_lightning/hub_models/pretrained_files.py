@@ -117,7 +117,9 @@ def _added_rows(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
     """
     for prefix, model in find_pretrained(module).items():
         before = former_vocabulary(model) if getattr(model, "peft_config", None) else None
-        for name, (_, tensor) in embeddings_of(model).items() if before else ():
+        if not before:
+            continue
+        for name, (_, tensor) in embeddings_of(model).items():
             if type(tensor) is nn.Parameter and not tensor.requires_grad and not tensor.is_meta:
                 first = 0 if tensor.nbytes <= MOST_WHOLE_BYTES else before
                 yield prefix + name, tensor.detach()[first:].to("cpu", copy=True).contiguous()
@@ -200,7 +202,8 @@ class ModelFiles:
         self.folders = index["folders"]
         self.left_out = index["left_out"]
         wrong = [name for name in self._files if not _is_allowed(name)]
-        if wrong := wrong + [folder for folder in self.folders.values() if not _is_inside(folder)]:
+        wrong += [folder for folder in self.folders.values() if not _is_inside(folder)]
+        if wrong:
             raise ValueError(f"{wrong[0]!r} is no data inside the folder")
 
     def write(self, out: Path) -> bool:

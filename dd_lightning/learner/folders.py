@@ -106,9 +106,11 @@ class Places:
         """Return the folder to write into, and mark it."""
         if not self._applies(path):
             return path
-        if not self._claim(folder := _whole(path), ""):
+        folder = _whole(path)
+        if not self._claim(folder, ""):
             return self.folder(os.path.join(path, self._own))
         self._note(path)
+        # Lightning would warn that the folder is not empty, although only we have put things there.
         if all(entry.name.startswith((MARKS, "learner-")) for entry in folder.glob("*")):
             warnings.filterwarnings("ignore", f".* directory {re.escape(str(path))}/? exists and")
         return path
@@ -124,7 +126,9 @@ class Places:
                 return
             except FileExistsError:
                 logger._version = None
-        if (own := self.folder(given := logger.log_dir)) == given:
+        given = logger.log_dir
+        own = self.folder(given)
+        if own == given:
             return
         if getattr(logger, "sub_dir", None):
             logger._sub_dir = os.path.join(logger.sub_dir, self._own)
@@ -132,7 +136,8 @@ class Places:
             version = logger.version
             version = version if isinstance(version, str) else f"version_{version}"
             logger._version = os.path.join(version, self._own)
-        if hasattr(writer := logger._experiment, "metrics_file_path"):  # the script has logged
+        writer = logger._experiment
+        if hasattr(writer, "metrics_file_path"):  # the script has logged
             writer.log_dir = own
             writer.metrics_file_path = os.path.join(own, writer.NAME_METRICS_FILE)
         else:
@@ -140,9 +145,13 @@ class Places:
 
     def to_save(self, path: Any, is_read: bool = False) -> Any:
         """Return the file to write, and mark it. With `is_read`, the script may load it first."""
-        if not self._applies(path) or self._own in (whole := _whole(path)).parts:
+        if not self._applies(path):
             return path
-        if (own := self._find(whole, saves=True)) is None:
+        whole = _whole(path)
+        if self._own in whole.parts:
+            return path
+        own = self._find(whole, saves=True)
+        if own is None:
             is_first = self._claim(whole.parent, whole.name, is_read)
             own = whole if is_first else whole.parent / self._own / whole.name
         self._note(own)
@@ -192,7 +201,9 @@ class Places:
                 continue
             if not saves and all(writers[0] == self._own for writers in runs.values()):
                 return path
-            if self._own in (writers := runs.get(run := self._which(runs), [])):
+            run = self._which(runs)
+            writers = runs.get(run, [])
+            if self._own in writers:
                 is_first = writers[0] == self._own
                 own = folder / self._own / path.relative_to(folder)
                 has_own = not is_first and own.exists() and not self.is_earlier(own)
@@ -240,7 +251,8 @@ class Places:
         try:
             if own.is_file() and _stamp(own) != _stamp(path):
                 own.replace(f"{own}.earlier")
-            if found.exists() and _stamp(own) != found.read_text() == _stamp(path):
+            is_untouched = found.exists() and found.read_text() == _stamp(path)
+            if is_untouched and _stamp(own) != _stamp(path):
                 own.parent.mkdir(exist_ok=True)
                 with path.open("rb") as source, replacing(own) as copy:
                     shutil.copyfileobj(source, copy)
@@ -268,6 +280,7 @@ def _whole(path: Any) -> Path:
 
 
 def _stamp(path: Path) -> str:
+    """Return a text that changes when the file does; "" if there is no file."""
     return f"{path.stat().st_mtime_ns} {path.stat().st_size}" if path.is_file() else ""
 
 
@@ -276,6 +289,7 @@ def _mark(folder: Path, name: str) -> Path:
 
 
 def _read(folder: Path, name: str) -> Runs:
+    """Read a mark. Each line has a run's id and its writers, with tabs between them."""
     text = ""
     for mark in (_mark(folder, name), *([] if name else [folder / OLD_MARK])):
         with contextlib.suppress(OSError, UnicodeError):

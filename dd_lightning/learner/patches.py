@@ -157,7 +157,7 @@ PATCHES = (
         "`save_pretrained` inside a sentence-transformers model",
         "for one call",
         "Its files are packed without the weights.",
-        "pretrained_files.py",
+        "hub_models/pretrained_files.py",
     ),
     Patch(
         "the caller's variables, which are only read",

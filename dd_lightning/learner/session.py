@@ -145,7 +145,7 @@ class LearnerSession:
         """
         syncer = self._syncer
         syncer.values.prepare(optimizers)
-        state = syncer.other_state = OtherState(lambda: [syncer.values], self.config.algorithm)
+        state = syncer.other_state = OtherState(syncer.values, self.config.algorithm)
         while self._fetched:
             syncer.values.write(*self._fetched.popitem())
         syncer.resume_saved_weights()

@@ -1,4 +1,7 @@
-"""The faults of a chaos plan, and what followed each."""
+"""Reads the faults of a chaos plan from the event log, and tells for a report what followed each.
+
+An example is "12.0 s: kill, learner 1: dead (closed) +0.1 s, joined (state: peer) +4.2 s".
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,9 @@ SYNCER = "syncer"
 # Who injects a fault and the syncer, who writes the tape, have clocks of their own: what followed a
 # fault may seem to be a little older.
 SKEW_S = 0.25
-DEAD, JOINED, STEPPED = range(3)  # for the syncer: -, it was restarted, it merged again
+# The kinds of *signs*, which are the events that can follow a fault. For the syncer, JOINED is its
+# restart, and STEPPED is its first merge after that.
+DEAD, JOINED, STEPPED = range(3)
 MOST_SIGNS = 256  # of a learner. They are kept because faults reach the tape only at a run's end.
 
 

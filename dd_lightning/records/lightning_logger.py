@@ -71,9 +71,10 @@ class LightningWriter:
         if "run_name" in takes:
             arguments["run_name"] = arguments.get("run_name") or info.name
         # A CSVLogger would delete the files of a version that it is given again.
-        if key and "CSVLogger" not in (base.__name__ for base in kind.__mro__):
-            for name in [name for name in RUN_ARGUMENTS if name in takes][:1]:
-                arguments[name] = int(key) if name == "version" and key.isdecimal() else key
+        is_csv = "CSVLogger" in (base.__name__ for base in kind.__mro__)
+        name = next((name for name in RUN_ARGUMENTS if name in takes), None)
+        if key and name and not is_csv:
+            arguments[name] = int(key) if name == "version" and key.isdecimal() else key
         self._logger = kind(**arguments)
         self._step = 0
         self._status = "finished"

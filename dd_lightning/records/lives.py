@@ -175,7 +175,8 @@ class Lives(Observer):
         total.joins += life.joins
         total.steps += life.steps
         total.seconds_stepping += life.seconds_stepping
-        total.planned += life.planned
+        if life.planned:
+            total.planned += 1
         if life.planned and (trained := self.trained()):
             last_sign_s = max(process.last_sign_s for process in life.incarnations.values())
             total.planned_stepping_s += life.seconds_stepping
@@ -184,6 +185,7 @@ class Lives(Observer):
         del self.learners[event["learner"]]
 
     def _sum_old_processes(self, life: Life, keep: int) -> None:
+        """Fold all but a learner's newest `keep` processes into its sums."""
         drop_oldest(life.names, keep)
         drop_oldest(life.wire, keep)
         for process in drop_oldest(life.incarnations, keep):

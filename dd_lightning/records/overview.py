@@ -95,10 +95,8 @@ def overview(status: Status) -> RenderableType:
     if metric := status.get("task_metric"):
         lines.append(Text(metric))
     if learners:
-        site = (
-            {"site": "{site}"} if any(learner.get("site") for learner in learners.values()) else {}
-        )
-        link = {"link": "{link}"} if any(learner["link"] for learner in learners.values()) else {}
+        site = _column_if_filled("site", learners)
+        link = _column_if_filled("link", learners)
         shown = {name: learners[name] for name in names[:MOST_LEARNERS]}
         lines.append(LearnerTable(site | COLUMNS | link, {"learners": shown}))
         lines += [Text(line) for name, row in shown.items() if (line := _absence(name, row))]
@@ -111,6 +109,12 @@ def overview(status: Status) -> RenderableType:
     ]
     lines += [Text(text, style="red") for text in said_once(errors)[:MOST_ERRORS]]
     return Group(*lines, *causes(status))
+
+
+def _column_if_filled(field: str, learners: Mapping[str, Status]) -> dict[str, str]:
+    """Return the field's column as in `COLUMNS`, unless no learner has a value for it."""
+    is_filled = any(learner.get(field) for learner in learners.values())
+    return {field: f"{{{field}}}"} if is_filled else {}
 
 
 def _absence(name: str, row: Status) -> str:
@@ -157,7 +161,9 @@ def link_in_words(link: Status) -> str:
         bits = link.get(f"{way}_bits") or FULL_BITS
         share = link.get(f"{way}_share") or 1.0
         if bits < FULL_BITS or share < 1:
-            words += [f"{arrow}{bits} bit", *([f"{share:.0%}"] if share < 1 else [])]
+            words.append(f"{arrow}{bits} bit")
+        if share < 1:
+            words.append(f"{share:.0%}")
     return " ".join(words)
 
 

@@ -104,16 +104,16 @@ def metric_line(evaluations: Sequence[Mapping[str, Any]]) -> str:
     The result is empty if these rows of the evaluator have no such metric.
     """
     name = own_metric(evaluations[-1].get("metrics") or ()) if evaluations else None
-    rows = sorted(
-        evaluations, key=lambda evaluation: not evaluation.get("initial")
-    )  # it may be made late
+    # The first weights' evaluation comes first, although it may have been made late.
+    rows = sorted(evaluations, key=lambda evaluation: not evaluation.get("initial"))
     found = (finite((row.get("metrics") or {}).get(name)) for row in rows)
     values = [value for value in found if value is not None]
     if name is None or not values:
         return ""
     line = f"{metric_label(name)} {metric_text(name, values[-1])}"
     swapped = with_swapped_pictures(name, rows[-1].get("metrics") or {})
-    if (count := min(len(values), MOST_BARS)) == 1:
+    count = min(len(values), MOST_BARS)
+    if count == 1:
         return line + swapped
     shown = [values[index * (len(values) - 1) // (count - 1)] for index in range(count)]
     low = min(shown)

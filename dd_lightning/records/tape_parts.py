@@ -1,4 +1,4 @@
-"""Where the lines of a tape are stored: the newest in `tape.jsonl`, older ones in gzip files.
+"""Where the event log (the tape) is stored: new lines in `tape.jsonl`, older ones in gzip files.
 
     tape.jsonl.parts/OFFSET-CRC.jsonl.gz    whole lines from that offset on; never changed
     tape.jsonl                              the rest, after a header that names its offset
@@ -56,6 +56,7 @@ def make_header(first_line: bytes, offset: int) -> bytes:
     """Return the header for `offset`, given the tape's `run` row or an earlier header."""
     row = json.loads(first_line)
     own = {"event": "run", "offset": offset, "schema": max(SINCE_SCHEMA, row.get("schema", 0))}
+    # The first `own` puts its keys in front, where `_HEADER` looks, and the second sets the values.
     return json.dumps(own | row | own, separators=(",", ":")).encode() + b"\n"
 
 
@@ -65,9 +66,10 @@ def uncompressed(tape: Path) -> range:
         with open(tape, "rb") as file:
             header = read_header(file)
             end = file.seek(0, os.SEEK_END)
-            while end:
+            while end:  # search backwards for the last newline, block by block
                 begin = file.seek(max(0, end - 4096))
-                if (end := begin + file.read(end - begin).rfind(b"\n") + 1) > begin:
+                end = begin + file.read(end - begin).rfind(b"\n") + 1
+                if end > begin:
                     break
     except FileNotFoundError:
         return range(0)

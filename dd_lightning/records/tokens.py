@@ -166,8 +166,13 @@ class Tokens(Observer):
         settled = [(merges[fragment], losses[fragment]) for fragment in range(len(self.elements))]
         processed = max([processed, *(sum(pair) for pair in settled)])
         return [
-            {"processed": processed, "merged": m, "lost": lost, "pending": processed - m - lost}
-            for m, lost in settled
+            {
+                "processed": processed,
+                "merged": merged,
+                "lost": lost,
+                "pending": processed - merged - lost,
+            }
+            for merged, lost in settled
         ]
 
     def totals(self, ledgers: Iterable[Ledger]) -> dict[str, int]:

@@ -61,7 +61,11 @@ class Copies:
         }
         distances[number - 1, MAIN] = dict(moved)
         sources = {copy for order in plan.copies for copy in order.sources}
-        if rounded := [n for n, name in sources if name == ROUNDED and (n, MAIN) in distances]:
+        # A joiner has got its version rounded to 8 bits, which adds that error to the distance.
+        rounded = [
+            version for version, name in sources if name == ROUNDED and (version, MAIN) in distances
+        ]
+        if rounded:
             target = codec.tensors(main)
             sizes = {name: row_distances(target[name], threads=threads) for name in moved}
             for version in rounded:
@@ -115,8 +119,8 @@ def _advance(
     if order.bits:
         source = values[order.sources[0]]
         return codec.in_bits(order.bits).change(source, codec.tensors(main), None, threads)
-    each = [distances[source] for source in order.sources]
-    names = set(each[0]).intersection(*each)
-    return codec.keyframe(
-        main, {n: np.max([distance[n] for distance in each], 0) for n in names}, threads
-    )
+    # A keyframe must bring every source to the same values, so the farthest one counts.
+    of_sources = [distances[source] for source in order.sources]
+    names = set(of_sources[0]).intersection(*of_sources)
+    farthest = {name: np.max([distance[name] for distance in of_sources], 0) for name in names}
+    return codec.keyframe(main, farthest, threads)

@@ -1,4 +1,8 @@
-"""Tensors outside the layout as `Extra` records: encoding, checking, merging, and their digests."""
+"""Encodes, checks and merges the `Extra` records, and computes the digests of tensors.
+
+The *layout* assigns a model's tensors to fragments. Whatever it lacks, such as a counter, a frozen
+weight or a parameter that appears later, travels as a record in a message's header.
+"""
 
 from __future__ import annotations
 
@@ -152,6 +156,7 @@ def digest_of(tensor: Tensor) -> Tensor:
             if chunk.is_floating_point():
                 chunk = chunk.to(torch.bfloat16)
             bits = chunk.view(BITS[chunk.element_size()]).to(torch.int64)
+            # The factor is FNV's prime, and int64 wraps around.
             total = total * 0x100000001B3 + (bits * _weights(bits.device)[: len(bits)]).sum()
     return total
 

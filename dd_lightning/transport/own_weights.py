@@ -1,8 +1,8 @@
-"""Leaves out the bytes of first weights that the learner holds
-(`protocol/delivery/first_download.py`).
+"""Saves the first download of a learner that has built the same weights as the run's first one.
 
-The syncer sends only the fragment's header. The learner puts its own values in place of the bytes,
-and the header's checksum shows that they are the same.
+`protocol/delivery/first_download.py` decides that. The syncer then sends only the fragment's
+header. The learner puts its own values in place of the bytes, and the header's checksum shows that
+they are the same.
 """
 
 from __future__ import annotations

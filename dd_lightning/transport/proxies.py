@@ -132,7 +132,8 @@ class Proxy:
         if version != SOCKS5:
             raise ConnectionError("its answer is not SOCKS5")
         login = b"\1" + _counted(self.user) + _counted(self.password)
-        if method not in methods or (method == PASSWORD and ask(login, 2)[1]):
+        is_password_wrong = method == PASSWORD and method in methods and ask(login, 2)[1] != 0
+        if method not in methods or is_password_wrong:
             raise ProxyRefused(f"it refuses the login. {LOGIN}")
         _, error, _, kind = ask(bytes([SOCKS5, CONNECT, 0]) + _socks_address(target), 4)
         if error == NOT_ALLOWED:
@@ -211,9 +212,10 @@ class Tunnels:
                 dials[0].result()  # a password that has expired is sent only once
             dials += [pool.submit(proxy.connect, target, timeout_s) for _ in range(count - 1)]
         with contextlib.ExitStack() as close:
-            self._unused = [close.enter_context(d.result()) for d in dials if not d.exception()]
+            made = (dial.result() for dial in dials if not dial.exception())
+            self._unused = [close.enter_context(connection) for connection in made]
             for dial in dials:
-                dial.result()
+                dial.result()  # raises the first failure, now that the others would be closed
             self._relay = Relay("proxy")
             self._sockets = close.pop_all()
 

@@ -45,14 +45,16 @@ def replacement_remark(own: dict[str, Tensor], loaded: dict[str, Tensor]) -> Rem
         if (after := loaded.get(name)) is None or after.shape != before.shape:
             continue
         small, large = sorted([float(before.norm()), float(after.norm())])
-        if (distance := (after - before).norm()) > ROUNDING * large:
+        distance = (after - before).norm()
+        if distance > ROUNDING * large:
             replaced.append(name)
             if len(before) >= SAMPLE and large > OTHER_SCALE * small:
                 rescaled.append(name)
         elif distance <= ROUNDING * (before - before.mean()).norm():
             # Values near a constant, such as a norm's ones, are alike under any seed.
             has_equal |= len(before.unique()) >= SAMPLE // 4
-    if names := replaced if has_equal else rescaled:
+    names = replaced if has_equal else rescaled
+    if names:
         text = PARTLY.format(names=some_names(names))
         return Remark(generation=0, text=text[:MOST_REMARK_CHARACTERS])
     return Remark(generation=0, text=WHOLLY, is_note=True) if replaced else None

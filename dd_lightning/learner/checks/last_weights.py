@@ -55,11 +55,11 @@ class Trail(Check):
             for parameter in parameters
             if is_plain(parameter) and local_part(parameter).numel()
         ]
-        large = [
-            parameter for parameter in dense if local_part(parameter).numel() >= SAMPLE
-        ] or dense
-        large = [parameter for parameter in large if parameter.device == large[0].device]
-        self._parameters = spread(large, FOLLOWED)
+        large = [parameter for parameter in dense if local_part(parameter).numel() >= SAMPLE]
+        candidates = large or dense
+        # The samples are concatenated, so they must lie on one device.
+        together = [weight for weight in candidates if weight.device == candidates[0].device]
+        self._parameters = spread(together, FOLLOWED)
         self._shapes = self._present_shapes()
         self._addresses: list[int] = []
         self._views: list[Tensor] = []

@@ -143,19 +143,22 @@ class RanksAgree:
             self._gradients.close()
 
     def _refuse_slices(self, own_gradients: int) -> None:
-        origins: dict[int, int] = {}
+        """Refuse ranks that began with different weights, and yet have equal gradients."""
+        origins: dict[int, int] = {}  # the digest of a rank's first weights, by its gradients'
         for gradients, origin in self._group.all_gather([own_gradients, self._origin]):
             if gradients and origins.setdefault(gradients, origin) != origin:
                 raise RanksDiffer(OWN_SLICES.format(names=some_names(self._suspects)))
 
     def _differing(self, tensors: dict[str, Tensor], exactly: bool = False) -> dict[str, Tensor]:
+        """Return the tensors in which any rank differs from rank 0. All ranks call it."""
         own = _digests(tensors, exactly)
-        first = self._group.shared(lambda: own, dict[str, int])
-        rows = self._group.all_gather(
-            [0, *(own.get(name, its) != its for name, its in first.items())]
-        )
+        of_rank_zero = self._group.shared(lambda: own, dict[str, int])
+        differs = [own.get(name, digest) != digest for name, digest in of_rank_zero.items()]
+        rows = self._group.all_gather([0, *differs])  # the 0 keeps the message from being empty
         return {
-            name: tensors[name] for at, name in enumerate(first, 1) if any(row[at] for row in rows)
+            name: tensors[name]
+            for column, name in enumerate(of_rank_zero, 1)
+            if any(row[column] for row in rows)
         }
 
 
@@ -165,6 +168,7 @@ def _span(shard: Any, group: Group) -> int:
 
 
 def _comes_first(tensor: Any) -> bool:
+    """Return whether a tensor is whole, or the shard at the origin of its device mesh."""
     return not (is_dtensor(tensor) and any(tensor.device_mesh.get_coordinate() or ()))
 
 

@@ -47,7 +47,7 @@ REPLAYED = (
     "the weights have changed with {count} batches in a row, but the learner saw no step of its "
     f"optimizer. Does a CUDA graph replay it? {OUTSIDE_GRAPH}"
 )
-MOST_REPLAYED = 8
+MOST_REPLAYED = 8  # batches in a row that may change the weights without a step
 ROUNDING = 1e-6  # relative; a forward pass that normalizes its weights again moves them by less
 
 
@@ -99,7 +99,8 @@ class StepWatch:
             now.shape == before.shape and bool((now - before).norm() > ROUNDING * before.norm())
             for before, now in zip(earlier, self._samples, strict=False)
         ]
-        self._replayed = self._replayed + 1 if 2 * sum(moved) > len(moved) else 0
+        have_most_moved = 2 * moved.count(True) > len(moved)
+        self._replayed = self._replayed + 1 if have_most_moved else 0
         if self._replayed >= MOST_REPLAYED:
             raise RuntimeError(REPLAYED.format(count=self._replayed))
 

@@ -35,11 +35,13 @@ class _Trial:
         """Set the verdict: 1 if the next step undid the merge, -1 if the merge lasted, and 0 if the
         merge was too small to tell."""
         before, merged, first, second = self.samples
-        back = (first - before).norm()
-        step = (second - first).norm()
-        jump = (first - merged).norm()
-        is_undone = (2 * back < jump) & (2 * step < jump)
-        self.verdict = Late(is_undone.int() - (2 * jump < back).int())
+        from_before = (first - before).norm()
+        from_merged = (first - merged).norm()
+        usual_step = (second - first).norm()
+        is_undone = (2 * from_before < from_merged) & (2 * usual_step < from_merged)
+        has_lasted = 2 * from_merged < from_before
+        # An `if` on these tensors would wait for the device.
+        self.verdict = Late(is_undone.int() - has_lasted.int())
 
 
 class UndoCheck(Check):
@@ -54,8 +56,8 @@ class UndoCheck(Check):
         count: the number of trained parameters.
     """
 
-    SAMPLE = 256
-    TRIALS = 96
+    SAMPLE = 256  # elements of a parameter
+    TRIALS = 96  # the most merges that are followed
     UNDONE = 6  # the fewest verdicts that prove a write undone
     LASTED = 6  # the fewest that prove it lasting
 
@@ -89,7 +91,7 @@ class UndoCheck(Check):
             yield
             return
         self._left -= 1
-        name = trained[self._left % min(4, len(trained))]
+        name = trained[self._left % min(4, len(trained))]  # the four largest take turns
         before = self._sample(name)
         yield
         self._trials[name] = _Trial([before, self._sample(name)])

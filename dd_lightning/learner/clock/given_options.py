@@ -35,7 +35,8 @@ def compare_options(
     record = {}
     warnings = []
     for option, name in NAMES.items():
-        given = _typed_numbers() | {as_number(each.defaults.get(option)) for each in optimizers}
+        defaults = {as_number(optimizer.defaults.get(option)) for optimizer in optimizers}
+        given = _typed_numbers() | defaults
         used = _in_use(option, optimizers, schedulers)
         undone = used.intersection(saved.get(option, ())) - given
         record[option] = sorted(used.intersection(given) | undone)
@@ -60,7 +61,11 @@ def _in_use(option: str, optimizers: Sequence[Optimizer], schedulers: Sequence[A
     """Return the option's values in all parameter groups, before a schedule has scaled them."""
     values = []
     for optimizer in optimizers:
-        own = [each for each in schedulers if getattr(each, "optimizer", None) is optimizer]
+        own = [
+            scheduler
+            for scheduler in schedulers
+            if getattr(scheduler, "optimizer", None) is optimizer
+        ]
         base_rates = dict(enumerate(getattr(own[0], "base_lrs", ()) if own else ()))
         for index, group in enumerate(optimizer.param_groups):
             value = group.get(option)

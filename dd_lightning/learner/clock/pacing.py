@@ -1,4 +1,8 @@
-"""The half of `Learner` that counts steps, and keeps the learning rates at the run's position."""
+"""The half of `Learner` that counts steps, and keeps the learning rates at the run's position.
+
+A learner has two counts. Its *own steps* are the optimizer steps that it has made. Its *position*
+is the run's step, which is ahead of those if the learner is slow or has joined late.
+"""
 
 from __future__ import annotations
 
@@ -127,8 +131,9 @@ class Pacing:
         self.rates.schedules.follow(*self._counts())
 
     def _begin_schedules(self, optimizers: Sequence[Optimizer]) -> None:
+        """Bring the schedulers to the position, and warm up an optimizer that has no state."""
         session = self._joined
-        config = self._joined.config
+        config = session.config
         follows = self.bound == BY_STEPS and config.algorithm.shares_clock
         has_peers = follows and config.learners != 1
         sets_rates = self.adapter.options.sets_rates
@@ -178,6 +183,7 @@ class Pacing:
             self._warn(text)
 
     def _as_schedules(self, known: Sequence[Schedule] = ()) -> list[Schedule]:
+        """Wrap each scheduler in a `Schedule`, and reuse the wrappers that exist."""
         ranks = 1 if self.group is None else self.group.size
         made = {id(schedule.given): schedule for schedule in known}
         made |= {
@@ -237,7 +243,7 @@ class Pacing:
         return self.session
 
     def _say(self, message: Message) -> None:
-        """Send a message to the first syncer. In a group, only rank 0 sends it."""
+        """Send a message to the syncer. In a group, only rank 0 sends it."""
         for syncer in self._joined.syncers[:1]:
             syncer.say(message)
 

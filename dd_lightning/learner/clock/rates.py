@@ -1,4 +1,8 @@
-"""The learning rate of each optimizer step: scheduled, reported, and at times lowered."""
+"""Hooks around each optimizer step that set, report and at times lower its learning rate.
+
+The schedulers are first moved to the run's position. The rate is lowered while an empty optimizer
+warms up, and is zero after the run's end. The syncer's guard is told how far the rate has risen.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from dd_lightning.learner.clock.schedules import Place, Schedules
 from dd_lightning.learner.optimizers import as_number, copy_of, set_option
 
 OTHER_KIND = 30.0  # another kind of optimizer may move the weights so much further, at any rate
-MOST_FACTOR = 1e9
+MOST_FACTOR = 1e9  # keeps the reported factor finite
 
 
 class StepRates:
@@ -115,10 +119,10 @@ class StepRates:
         if made != self._followed:
             self._followed = made
             self.schedules.follow(made, position)
-        for each in self._optimizers:
-            for index, rate in enumerate(_rates_of(each)):
+        for watched in self._optimizers:
+            for index, rate in enumerate(_rates_of(watched)):
                 if rate is not None:
-                    self._rates[each, index] = rate
+                    self._rates[watched, index] = rate
         if self.schedules.has_gone_back:  # so has the guard's history, and the rate may rise again
             self.peak = 0.0
             self.schedules.has_gone_back = False
@@ -147,6 +151,7 @@ class StepRates:
         return self._scale * min(1.0, *shares) * max(1.0, *shares)
 
     def _configured_rate(self, place: Place) -> float:
+        """Return the rate that the script gave a group, before any schedule scaled it."""
         if place not in self._configured:
             optimizer, index = place
             group = optimizer.param_groups[index]

@@ -198,9 +198,8 @@ class WatchedSchedule(Schedule):
             if parameter.kind == parameter.POSITIONAL_OR_KEYWORD
         )
         needed = [parameter.name for parameter in plain if parameter.default is parameter.empty]
-        takes_our_count = (
-            self.is_told_its_count and not self.scheduler.t_in_epochs
-        )  # timm's, by steps
+        # timm's schedulers are told their count, which we know if it is in steps.
+        takes_our_count = self.is_told_its_count and not self.scheduler.t_in_epochs
         if needed and not takes_our_count:
             self.obstacle = f"its step() needs {needed[0]}, which only the loop knows"
 

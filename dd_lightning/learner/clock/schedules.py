@@ -113,8 +113,8 @@ class Schedules:
         ]
         state = {"position": self._position, "has_strayed": self.has_strayed, "added": added}
         names = [schedule.name for schedule in self.all]
-        each = [schedule.state() for schedule in self.all]
-        return json.dumps(state | {"names": names, "schedules": each})
+        states = [schedule.state() for schedule in self.all]
+        return json.dumps(state | {"names": names, "schedules": states})
 
     def replace(
         self,
@@ -149,8 +149,12 @@ class Schedules:
         self._added = {at: added for at, added in self._added.items() if _drives(kept, at)}
         self._set_by_hand = {place for place in self._set_by_hand if place[0] in optimizers}
         for old in (self._first, self._newest):
-            old.schedules = now.schedules | {k: v for k, v in old.schedules.items() if k in kept}
-            old.groups = now.groups | {k: v for k, v in old.groups.items() if _drives(kept, k)}
+            old.schedules = now.schedules | {
+                schedule: state for schedule, state in old.schedules.items() if schedule in kept
+            }
+            old.groups = now.groups | {
+                place: options for place, options in old.groups.items() if _drives(kept, place)
+            }
         self.accept_rates()
 
     # ------------------------------------------------------------------ what the script has done
@@ -208,6 +212,7 @@ class Schedules:
         self._say_causes()
 
     def _move(self, position: int, may_jump: bool = True) -> None:
+        """Replay the schedulers' steps up to `position`, from a snapshot if one is beyond it."""
         followed = self._followed
         start = self._position
         targets = {
@@ -223,10 +228,12 @@ class Schedules:
         if may_jump and followed[0].at < targets[followed[0]]:
             followed[0].jump(targets[followed[0]] - 1)
             start = position
-        for passed in range(min(start + 1, position), position + 1) if followed else ():
+        replayed = range(min(start + 1, position), position + 1) if followed else ()
+        for passed in replayed:
             for schedule in followed:
                 while schedule.at < min(schedule.target(passed), targets[schedule]):
                     if not self._step(schedule, passed, position):
+                        # The failed step may have left half a change, so the replay begins again.
                         self._position = self._go_back(targets | {schedule: int(schedule.last)})
                         return self._move(position, may_jump=False)
             self._hold_added(passed)
@@ -288,7 +295,11 @@ class Schedules:
                 self._hold_added(snapshot.position)
                 return snapshot.position
         # The target lies before the checkpoint from which this process was started.
-        if not all(isinstance(o.scheduler, LRScheduler) or o.is_told_its_count for o in targets):
+        can_restart = all(
+            isinstance(schedule.scheduler, LRScheduler) or schedule.is_told_its_count
+            for schedule in targets
+        )
+        if not can_restart:
             return self._position
         for place, group in self._groups():
             if _drives(self._followed, place):
@@ -326,6 +337,7 @@ class Schedules:
     # ------------------------------------------------------------------ warnings
 
     def _name(self, does: str, made: int, is_for_peers: bool = True) -> None:
+        """Record something that the script does by its own count, for a warning."""
         if does in self._causes or self._sets_rates:
             return
         self._causes[does] = BY_OWN_COUNT.format(does=does, made=made)
@@ -343,8 +355,9 @@ class Schedules:
                 self.has_strayed or (self._has_peers and schedule.has_surprised)
             ):
                 self._say(schedule.doubt)
-        for text in self._causes.values() if self.has_strayed else ():
-            self._say(text)
+        if self.has_strayed:
+            for text in self._causes.values():
+                self._say(text)
 
     def _say(self, text: str) -> None:
         if text not in self.said:

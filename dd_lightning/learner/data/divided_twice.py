@@ -30,7 +30,9 @@ def check_division(loader: Any) -> tuple[Sketch, str]:
         return (), DIVIDED_TWICE.format(knows="has asked for its data slot")
     if sketch := _sketch_whole(loader):
         return sketch, ""
-    return (), DIVIDED_TWICE.format(knows="names DD_LEARNER") if _names_learner() else ""
+    if _names_learner():
+        return (), DIVIDED_TWICE.format(knows="names DD_LEARNER")
+    return (), ""
 
 
 def _sketch_whole(loader: Any) -> Sketch:
@@ -40,6 +42,7 @@ def _sketch_whole(loader: Any) -> Sketch:
 
 
 def _names_learner() -> bool:
+    """Return whether the user's source mentions DD_LEARNER, by which it could divide its data."""
     if "DD_LEARNER" not in os.environ:
         return False
     modules = (module for module in list(sys.modules.values()) if type(module) is ModuleType)

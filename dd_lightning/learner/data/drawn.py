@@ -22,8 +22,8 @@ from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.transfers import LateNumbers, LateRow
 from dd_lightning.protocol.messages import MOST_DOUBLINGS, MOST_FIELDS, DataSummary
 
-FIRST_DOUBLINGS = 7
-MOST_BATCHES = 2048
+FIRST_DOUBLINGS = 7  # the first sketch is of 2**7 samples
+MOST_BATCHES = 2048  # after which nothing more is collected
 KEYS = 256  # in a sketch
 ELEMENTS = 128  # of a sample that its checksum covers
 LEAST_UNIQUE = 0.8  # else the tensor holds labels, or the stream has begun again
@@ -72,11 +72,13 @@ def sketch_indices(indices: Sequence[int]) -> tuple[int, ...]:
 def _checksums(tensor: Tensor) -> Tensor:
     """Return one integer for each row. A single integer stands for itself."""
     rows = tensor.reshape(len(tensor), -1)
-    rows = rows[:, :: rows.shape[1] // ELEMENTS | 1]
+    stride = rows.shape[1] // ELEMENTS | 1  # an odd one does not stay in one column of an image
+    rows = rows[:, ::stride]
     if rows.is_floating_point() or rows.is_complex():
         rows = torch.real(rows).float().contiguous().view(torch.int32)
     places = torch.arange(1, rows.shape[1] + 1, dtype=torch.int64, device=rows.device)
-    return (rows.long() * places.pow(7).remainder(1_000_003)).sum(1)
+    weights = places.pow(7).remainder(1_000_003)  # scrambled, so that the elements' order counts
+    return (rows.long() * weights).sum(1)
 
 
 def _sketch(sums: Any) -> tuple[int, ...]:

@@ -1,4 +1,8 @@
-"""One pass over a watched loader: its number, its indices, and how far the loop has read it."""
+"""One pass (an epoch) over a watched loader: its number, its indices, and how far it is read.
+
+`position.py` decides where a pass begins. `as_they_come` gives the indices of an undisturbed pass,
+and `Stream` those of the passes after a restart.
+"""
 
 from __future__ import annotations
 
@@ -155,7 +159,7 @@ class Stream:
         Args:
             is_exact: the script's generators are as they were right after the last trained batch.
         """
-        own = host_rng_states()
+        own = host_rng_states()  # the script's, which drawing the order must not disturb
         is_apart = mark["is_apart"] or not is_exact
         seeking.go_to_pass(loader, sampler, mark, current.start.number)
         draws_from_script = not is_apart and not current.start.offset
@@ -188,5 +192,6 @@ def _begun(loader: Any, sampler: Any, current: Pass, is_apart: bool) -> Iterator
     seeking.set_epoch(loader, number)
     current.mark = seeking.mark_of(loader, number, is_apart)
     indices = iter(sampler)
+    # A lazy sampler draws its random numbers only at its first index, so one is taken now.
     first = list(itertools.islice(indices, offset, offset + 1))
     return itertools.chain(first, indices)

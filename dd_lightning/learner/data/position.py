@@ -23,6 +23,7 @@ from dd_lightning.learner.data.seeking import Mark, States
 from dd_lightning.learner.loaders import length_of, parts_of
 
 MOST_PARTS = 8  # samplers and nested data sets of a loader
+# An integer attribute with one of these words in its name is no offset into the data.
 NO_PLACES = ("epoch", "seed", "rank", "replicas", "batch_size", "num_samples", "total_size")
 MOST_UNTRAINED = 256  # batches that a loop may prefetch before it trains on any
 
@@ -109,6 +110,8 @@ class DataPosition:
         self._target: Place | None = None  # if the loop has chosen another than `_restart` names
         self._ranks = 1
         self._longest = 0
+        # By loader: its batches read ahead, its latest pass, its random stream, the mark of its
+        # first pass, and its counters when it was new.
         self._ahead: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._begun: weakref.WeakKeyDictionary[Any, Pass | None] = weakref.WeakKeyDictionary()
         self._streams: weakref.WeakKeyDictionary[Any, Stream] = weakref.WeakKeyDictionary()
@@ -203,7 +206,7 @@ class DataPosition:
 
         saved = place_of(restart.saved)
         known = place_of(restart.position)
-        if base not in self._tried:
+        if base not in self._tried:  # find out once whether the script has skipped batches itself
             self._tried.add(base)
             missing = expected - length + guarded("the sampler", 0, seeking.missing_batches, base)
             # A sampler that groups samples by their size may also miss its length, but not by much.
@@ -266,6 +269,7 @@ class DataPosition:
         return saved, Place(number, offset % length)
 
     def _next_number(self, length: int) -> int:
+        """Return the number of the first pass that has not begun."""
         after_position = -(-self.position // length)
         finished = (read for read in self._read if read.is_exhausted and read.length == length)
         return max([after_position, *(read.start.number + 1 for read in finished)])
@@ -318,10 +322,12 @@ class DataPosition:
         self._restart = None
         is_open = self._current is not None and self._current.is_open
         # A pass that was read and dropped meanwhile is a validation, or a look at one batch.
-        trained = [each for each in read if each.is_open] or ([] if is_open else read)
+        trained = [candidate for candidate in read if candidate.is_open]
+        if not trained and not is_open:
+            trained = read
         if trained:
-            self._current = max(reversed(trained), key=lambda each: each.length)
-            self.has_gone_on |= any(each.saved is not None for each in read)
+            self._current = max(reversed(trained), key=lambda candidate: candidate.length)
+            self.has_gone_on |= any(candidate.saved is not None for candidate in read)
             self.loader.length = self._current.length
             self.loader.batch_size = self._current.batch_size
             self.loader.was_moved |= self.has_gone_on
@@ -335,10 +341,10 @@ class DataPosition:
         Args:
             counts_passes: whether whole passes count, or only the offset within a pass.
         """
-        for each in (*self._read, self._current):
-            if each is not None and each.saved is not None:
-                length = each.length if counts_passes else 0
-                return each.start.position(length) - each.saved.position(length)
+        for resumed in (*self._read, self._current):
+            if resumed is not None and resumed.saved is not None:
+                length = resumed.length if counts_passes else 0
+                return resumed.start.position(length) - resumed.saved.position(length)
         return 0
 
     def steps_of_a_pass(self) -> int:

@@ -173,6 +173,11 @@ class SharedData:
             self.is_preparing = False
 
     def _call_or_skip(self, owner: Any, folder: Path) -> None:
+        """Call the hook, unless a living copy has made the same call.
+
+        Such a copy holds a shared lock on the call's record. The record has the random generators
+        from before and after the call, so that a copy which skips it can follow them.
+        """
         key = self._key(owner)
         _calls[key] += 1
         record = _ready.enter_context(_open(folder, f"{self._run} {key} call {_calls[key]}"))
@@ -190,7 +195,8 @@ class SharedData:
         sets_nothing = all(
             name in attributes and attributes[name] is value for name, value in vars(owner).items()
         )
-        if self._mode == "once" or (key and sets_nothing and key == self._key(owner)):
+        may_be_skipped = self._mode == "once" or (key and sets_nothing and key == self._key(owner))
+        if may_be_skipped:
             lock(record, shared=True)
         else:
             record.close()

@@ -79,10 +79,12 @@ class RandomStreams:
             is_own: whether the global generators are to differ between learners.
         """
         first, now = steps
-        salt = again = _salt_of(name, is_first, first)
+        loader_salt = _salt_of(name, is_first, first)
+        salt = loader_salt
         if not is_restored and now > first:
-            again = f"{name} {first} {now}"  # not the numbers of step 0 again
-        streams = cls(again if is_own else "", salt, torch.initial_seed() if is_restored else None)
+            salt = f"{name} {first} {now}"  # not the numbers of step 0 again
+        seed = torch.initial_seed() if is_restored else None
+        streams = cls(salt if is_own else "", loader_salt, seed)
         streams._has_new_salt = 0 < first == now
         streams._name = name
         streams._is_first = is_first
@@ -168,6 +170,7 @@ class RandomStreams:
             names["randperm"] = torch.randperm
 
     def _swap(self) -> None:
+        """Exchange the states in use with the other ones: the learner's own, or the common."""
         assert self._other is not None
         states = self._other
         self._other = rng_states()
@@ -187,12 +190,15 @@ class RandomStreams:
                 continue
             self._reseeded[id(part)] = part
             own = getattr(part, "__dict__", {})
-            if has_generator := isinstance(getattr(part, "generator", None), torch.Generator):
+            has_generator = isinstance(getattr(part, "generator", None), torch.Generator)
+            if has_generator:
                 generators.add(part.generator)
             seed = getattr(part, "initial_seed", None)
             if isinstance(seed, int):  # of accelerate
                 part.initial_seed = mixed(seed, self._loader_salt)
-            replicas = own.get("num_replicas", own.get("world_size", 0 if "rank" in own else ranks))
+            # A sampler that has a rank, and does not say of how many, may divide among learners.
+            assumed_replicas = 0 if "rank" in own else ranks
+            replicas = own.get("num_replicas", own.get("world_size", assumed_replicas))
             if isinstance(own.get("seed"), int) and replicas == ranks:
                 own["seed"] = mixed(own["seed"], self._loader_salt)
                 self._salted[id(part)] = part

@@ -226,21 +226,22 @@ class ShardSampler(Sampler[Any]):
             )
         self._source: Any = source
         self._epoch = self._sources_epoch = 0
-        self._drawn: Any = source  # the sampler whose order is divided; None: the indices are
+        self._drawn: Any = source  # the sampler whose order is divided; None for all indices
         size = len(source)
         shuffle = shuffles(source)
         drop_last = False
         count = slot.count
         index = slot.index
         seed = slot.seed
-        wrapped = getattr(getattr(source, "dataset", None), "_sampler", None)  # by Lightning
+        # Lightning divides a user's sampler among ranks by wrapping it in a DistributedSampler.
+        wrapped = getattr(getattr(source, "dataset", None), "_sampler", None)
         if type(source) is DistributedSampler or wrapped is not None:
             own = self._source
             size = len(own.dataset)
             shuffle = own.shuffle
             drop_last = own.drop_last
             count, index = own.num_replicas * count, own.rank * count + index
-            if own.num_replicas > ranks:
+            if own.num_replicas > ranks:  # it divides among learners already
                 count = own.num_replicas
                 index = own.rank
                 seed = own.seed

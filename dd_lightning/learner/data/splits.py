@@ -25,6 +25,7 @@ MOST_INDICES = 2_000_000  # a larger subset is not looked at
 MOST_ROWS = 20_000  # only the first rows of the underlying data set get keys
 MOST_ELEMENTS = 64  # of one sample
 MOST_FIELDS = 16  # of one sample
+LEAST_TRAINED = 0.6  # of a data set; a smaller subset may be a learner's part, and not a split
 Sketch = tuple[int, ...]
 
 
@@ -36,7 +37,7 @@ def sketch_split(training: Any, validation: Any) -> tuple[Sketch, Sketch]:
     source, rows = _source(training)
     if validation is not None:
         held_out = _keys(*_source(validation))
-    elif rows is not None and 0 < 0.6 * unguarded_length(source) < len(rows):
+    elif rows is not None and 0 < LEAST_TRAINED * unguarded_length(source) < len(rows):
         held_out = _keys(source, np.setdiff1d(np.arange(min(len(source), MOST_ROWS)), rows))
     else:
         return (), ()
@@ -74,9 +75,8 @@ def _source(data: Any) -> tuple[Any, Any]:
         data = range(data.len())
     rows = None
     for indices in chosen:
-        if not 0 < unguarded_length(indices) <= MOST_INDICES or not getattr(
-            indices, "is_cpu", True
-        ):
+        has_usable_size = 0 < unguarded_length(indices) <= MOST_INDICES
+        if not has_usable_size or not getattr(indices, "is_cpu", True):
             return None, None
         numbers = np.asarray(indices)
         if numbers.dtype.kind not in "iu" or numbers.ndim != 1:
@@ -100,6 +100,11 @@ def _columns(data: Any) -> list[Any]:
 
 
 def _keys(source: Any, rows: Any, folders: bool = True) -> set[int]:
+    """Return the keys of these rows, or of all if `rows` is None.
+
+    Args:
+        folders: whether a file name's folders count.
+    """
     length = unguarded_length(source)
     columns = _columns(source)
     numbers: Sequence[int] = range(min(length, MOST_ROWS))
@@ -121,9 +126,10 @@ def _is_readable(value: Any) -> bool:
 
 
 def _bytes(value: Any, folders: bool, depth: int = 2) -> bytes:
+    """Return a few bytes that stand for a sample's field, or none for an unknown type."""
     if type(value) is torch.Tensor and _is_readable(value):
-        is_known = not value.is_floating_point() or value.element_size() > 2
-        value = (value if is_known else value.float()).numpy(force=True)
+        numpy_has_dtype = not value.is_floating_point() or value.element_size() > 2
+        value = (value if numpy_has_dtype else value.float()).numpy(force=True)
     if type(value) is np.ndarray and not value.dtype.hasobject:
         return bytes(value.flat[:: value.size // MOST_ELEMENTS | 1].tobytes())
     if isinstance(value, str | PurePath | int | float | np.number):

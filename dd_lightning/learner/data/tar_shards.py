@@ -163,6 +163,7 @@ def may_need_order(data: Any) -> bool:
 
 
 def _has_own_stage(data: Any) -> bool:
+    """Return whether a pipeline has a stage that the user wrote."""
     stages = data.pipeline[1:] if is_pipeline(data) else []
     homes = (getattr(_function_of(stage), "__module__", "") for stage in stages)
     has_own = not all(home.startswith(("webdataset.", __name__)) for home in homes)
@@ -251,14 +252,17 @@ def divide(data: Any, index: int, count: int, ranks: int, loader_workers: int) -
         shards = len(set(_urls(pipeline)))
         readers = count * ranks * workers
         is_dealt = not hasattr(pipeline.pipeline[0], "nshards")  # else each reader draws its own
-        is_uneven = ranks > 1 and pipeline.repetitions == 1 and shards % (count * ranks)
+        is_one_pass = pipeline.repetitions == 1
+        divides_evenly = shards % (count * ranks) == 0
+        is_uneven = ranks > 1 and is_one_pass and not divides_evenly
         # Workers without a shard may rest, so that sites with other numbers of them divide alike.
-        may_rest = are_alike and pipeline.repetitions == 1 and shards % (count * ranks) == 0
+        may_rest = are_alike and is_one_pass and divides_evenly
         lacks_shards = shards < readers and not may_rest
         if shards < count or (is_dealt and (lacks_shards or is_uneven)):
             log.warning(BY_SAMPLES, shards, count, ranks, workers, readers)
             return None
     part = _divided(data, index, count)
+    # webdataset's `check_empty` would fail in a worker that rests.
     for pipeline, workers in _pipelines(part, max(1, loader_workers)):
         if len(set(_urls(pipeline))) < count * ranks * workers:
             for place in reversed(_places(pipeline.pipeline, ("check_empty",))):
@@ -289,6 +293,7 @@ def _is_sliced(data: Any) -> bool:
 
 
 def _divided(data: Any, index: int, count: int) -> Any:
+    """Return a copy with an `OwnPart` after each list of shards; None if a source has no shards."""
     name, inner = _inside(data)
     if urls := _urls(data):
         inner = [*inner, OwnPart(urls, index, count)]
@@ -328,6 +333,7 @@ def _inside(data: Any) -> tuple[str, list[Any]]:
 
 
 def _urls(data: Any) -> list[str]:
+    """Return the shards with which a pipeline begins, and none for any other object."""
     if not is_pipeline(data):
         return []
     sources = getattr(data.pipeline[0], "sources", data.pipeline[:1])  # several in a YAML file
@@ -343,6 +349,7 @@ def _function_of(stage: Any) -> Any:
 
 
 def _places(stages: list[Any], words: tuple[str, ...]) -> list[int]:
+    """Return the places of the stages after the source whose names have one of these words."""
     functions = map(_function_of, stages)
     names = (getattr(function, "__name__", type(function).__name__) for function in functions)
     return [at for at, name in enumerate(names) if at and any(word in name for word in words)]

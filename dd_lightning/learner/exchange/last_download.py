@@ -25,9 +25,8 @@ class LastDownload:
         self._group = group
         self._identity = identity
         self._session: LearnerSession | None = None
-        if isinstance(session, LearnerSession) and any(
-            syncer.lacking for syncer in session.syncers
-        ):
+        lacks_fragments = any(syncer.lacking for syncer in session.syncers)
+        if isinstance(session, LearnerSession) and lacks_fragments:
             self._session = _OPEN[identity] = session
 
     @property
@@ -43,7 +42,8 @@ class LastDownload:
 
     def weights(self) -> Mapping[str, Tensor]:
         """Wait for the global weights, and return them on rank 0. All ranks call it."""
-        if (group := self._group) is None or not dist.is_initialized():
+        group = self._group
+        if group is None or not dist.is_initialized():
             self._wait()
         elif group.leads:
             with group.section(lambda: (0, 0)):

@@ -1,5 +1,8 @@
-"""The fields in which learners must agree, beside their tensors; see
-`protocol/model/meaning.py`."""
+"""Collects what gives a model's weights their meaning: its configuration, adapters and tokenizer.
+
+Learners with equal shapes but another tokenizer would merge nonsense. So each sends these fields
+when it joins, and `protocol/model/meaning.py` compares them.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +26,8 @@ PROBE = "The Learners' naïve  café, 12345 times:\n\tdef f(x): 東京 Прив�
 IGNORED = (
     *("_*", "*_version", "*name_or_path", "revision", "architectures", "auto_map*", "*dtype"),
     *("use_cache", "return_dict", "output_attentions", "output_hidden_states", "*_implementation"),
-    *(
-        "*_checkpointing",
-        "problem_type",
-        "label2id",
-        "bos_token_id",
-        "eos_token_id",
-        "pad_token_id",
-    ),
+    *("*_checkpointing", "problem_type", "label2id"),
+    *("bos_token_id", "eos_token_id", "pad_token_id"),
     *("inference_mode", "init_*", "initializer_*", "runtime_config", "modules_to_save"),
     *("target_modules", "processor_class", "*_processor_type", "device", "task_specific_params"),
 )
@@ -38,17 +35,14 @@ IGNORED = (
 
 def tokenizer_of(options: Options, *owners: Any) -> Any:
     """Return the tokenizer or processor from the options, or else from one of `owners`, or None."""
-    held = (getattr(owner, name, None) for owner in owners for name in ("processor", "tokenizer"))
     if options.tokenizer is not None:
         return options.tokenizer
-    return next(
-        (
-            attribute
-            for attribute in held
-            if hasattr(attribute, "save_pretrained") and not isinstance(attribute, nn.Module)
-        ),
-        None,
-    )
+    for owner in owners:
+        for name in ("processor", "tokenizer"):
+            held = getattr(owner, name, None)
+            if hasattr(held, "save_pretrained") and not isinstance(held, nn.Module):
+                return held
+    return None
 
 
 def with_datamodule(options: Options, module: nn.Module, data: Any) -> Options:
@@ -75,10 +69,8 @@ def meaning_of(module: nn.Module, options: Options) -> dict[str, str]:
         found |= _flat(f"{where}config", (own.get("base") or own).get("config", {}))
         found |= _flat(f"{where}adapter", own.get("adapters", {}))
     for child in module.modules():
-        if (
-            type(child).__module__.startswith("sentence_transformers.")
-            and type(child).__name__ == "Pooling"
-        ):
+        kind = type(child)
+        if kind.__module__.startswith("sentence_transformers.") and kind.__name__ == "Pooling":
             pooling: Any = child
             found |= _flat("pooling", pooling.get_config_dict())
     return {str(name): _short(value) for name, value in found.items()}
@@ -107,6 +99,7 @@ def _of_processor(processor: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _flat(path: str, config: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield a configuration's entries by dotted names, also those of its adapters and submodels."""
     for key, value in config.items():
         if any(fnmatchcase(str(key), pattern) for pattern in IGNORED):
             continue

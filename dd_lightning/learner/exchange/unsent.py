@@ -82,7 +82,9 @@ class SavedValues:
     def __init__(self, fragments: list[dict[str, Tensor]], buffers: list[str]) -> None:
         self._fragments = fragments
         self.buffers = frozenset(buffers)
-        self._dtypes = {name: tensor.dtype for each in fragments for name, tensor in each.items()}
+        self._dtypes = {
+            name: tensor.dtype for fragment in fragments for name, tensor in fragment.items()
+        }
 
     def place(self, *_: Any) -> None:
         """Do nothing, because the tensors were saved by fragment."""
@@ -120,6 +122,7 @@ class SavedLink(LearnerLink):
 
 
 def _attach(part: Mapping[str, Any], reason: str, runtime: SocketRuntime) -> Attachment:
+    """Rebuild the finished learner's side of its session from the file, and begin to dial."""
     join = replace(msgspec.json.decode(part["join"], type=Join), wants_state=False, has_files=False)
     join = replace(join, protocol=PROTOCOL_VERSION)  # an earlier release may have written it
     welcome = msgspec.json.decode(part["welcome"], type=Welcome)

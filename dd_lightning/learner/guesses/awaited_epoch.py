@@ -1,4 +1,8 @@
-"""`start_epoch="auto"`: whether a script may wait for an epoch that a late learner would skip."""
+"""`start_epoch="auto"`: whether a script may wait for an epoch that a late learner would skip.
+
+Code such as `if self.current_epoch == 3: unfreeze()` would never run in a learner that begins in
+epoch 5. This file looks for such tests in the bytecode of the script's hooks, and runs nothing.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,7 @@ def _uses_of_epoch(function: FunctionType) -> Iterator[Use]:
     for index, step in enumerate(steps):
         if "LOAD" not in step.opname or names.isdisjoint(_names_of(step)):
             continue
+        # The epoch is loaded here. Other operands and offsets follow, and then what uses it.
         *before, use = _up_to_use(steps[index + 1 :])
         if use.opname in ("BINARY_OP", "COMPARE_OP") and {use.argrepr, use.argval} & RAMPS:
             yield Use.RAMPS
@@ -62,7 +67,7 @@ def _uses_of_epoch(function: FunctionType) -> Iterator[Use]:
             compared = [other.argval for other in before]
             is_truth_test = not before and use.opname not in ("COMPARE_OP", "CONTAINS_OP")
             yield Use.AWAITS_FIRST if compared == [0] or is_truth_test else Use.AWAITS_ANOTHER
-        if use.opname.startswith("STORE_FAST"):
+        if use.opname.startswith("STORE_FAST"):  # `epoch = self.current_epoch`
             names.add(_names_of(use)[0])
 
 

@@ -34,19 +34,15 @@ def inputs_digest(owner: Any, method: str) -> str:
     done = set[tuple[int, str]]()
     try:
         inputs.dump((sys.argv, type(owner).__qualname__))
-        while new := [
-            (holder, name)
-            for holder in inputs.holders
-            for name in sorted(inputs.names)
-            if (id(holder), name) not in done
-        ]:
+        # Hashing a function reveals further names and holders, so this repeats until none is new.
+        while new := inputs.pairs_besides(done):
             for holder, name in new:
                 done.add((id(holder), name))
                 inputs.dump((name, _values(holder, name)))
     except Exception:  # a user's object can refuse to be pickled with any error
         return ""
-    is_own = any(name in PER_COPY or "DD_LEARNER" in name for name in inputs.names)
-    return "" if is_own else inputs.digest.hexdigest()
+    differs_by_copy = any(name in PER_COPY or "DD_LEARNER" in name for name in inputs.names)
+    return "" if differs_by_copy else inputs.digest.hexdigest()
 
 
 def _values(holder: Any, name: str) -> list[Any]:
@@ -73,10 +69,20 @@ class _Inputs(Pickler):
         self.digest = hashlib.sha256()
         super().__init__(SimpleNamespace(write=self.digest.update))
         self.names = {method}
-        self.holders = [owner, type(owner), os.environ]
+        self.holders = [owner, type(owner), os.environ]  # where the names are looked up
         self._methods = {method for _, method in methods_of(type(owner))}
 
+    def pairs_besides(self, done: set[tuple[int, str]]) -> list[tuple[Any, str]]:
+        """Return each holder with each name, unless `done` has its `id` with that name."""
+        return [
+            (holder, name)
+            for holder in self.holders
+            for name in sorted(self.names)
+            if (id(holder), name) not in done
+        ]
+
     def persistent_id(self, value: Any) -> Any:
+        """Return what is hashed in place of a value, or None to pickle the value itself."""
         if value is self.holders[0] or value is os.environ or isinstance(value, logging.Logger):
             return "known"
         if isinstance(value, set | frozenset):  # its order differs between processes

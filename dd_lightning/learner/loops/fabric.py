@@ -267,9 +267,8 @@ class FabricStrategy:
             for optimizer in self._optimizers
             if not taken.isdisjoint(parameter_ids(optimizer))
         ]
-        self._optimizers = [
-            optimizer for optimizer in self._optimizers if optimizer not in old
-        ] + new
+        kept = [optimizer for optimizer in self._optimizers if optimizer not in old]
+        self._optimizers = kept + new
         self._schedulers = [
             scheduler for scheduler in self._schedulers if _optimizer_of(scheduler) not in old
         ]
@@ -307,17 +306,18 @@ class FabricStrategy:
 
     @property
     def _trained(self) -> list[nn.Module]:
-        stepped = {
-            id(p)
-            for optimizer in self._optimizers
-            for g in optimizer.param_groups
-            for p in g["params"]
-        }
-        return [m for m in self._modules if any(id(p) in stepped for p in m.parameters())]
+        """The modules that have parameters in an optimizer."""
+        stepped = set[int]().union(*map(parameter_ids, self._optimizers))
+        return [
+            module
+            for module in self._modules
+            if not stepped.isdisjoint(map(id, module.parameters()))
+        ]
 
     def _make_learner(self) -> Learner:
         this: Any = self
-        if not (trained := self._trained):
+        trained = self._trained
+        if not trained:
             raise RuntimeError(
                 "the learner is asked for before a model and its optimizer are set up; allowed: "
                 "after `fabric.setup(model, optimizer)`."
@@ -448,7 +448,9 @@ class FabricStrategy:
         made = max(1, learner.own_steps - learner.restored.get("step", 0))
         left_s = learner.spare_steps * learner.session.clock.seconds_stepping / made
         is_soon = bool(left_s <= learner.session.config.timeouts.finish)
-        return is_soon if learner.group is None else bool(learner.group.all_gather([is_soon])[0][0])
+        if learner.group is None:
+            return is_soon
+        return bool(learner.group.all_gather([is_soon])[0][0])  # rank 0 decides for all
 
     def _count_open_batch(self) -> None:
         """Count a batch for which the script called `loss.backward()`, not `fabric.backward`."""

@@ -95,9 +95,8 @@ class DecoupledDiLoCoCallback(TrainerCallback):
     def _choose_folder(self, args: Any) -> None:
         self.options = as_on_rank_zero(self.options)
         places = Places.begin(self.options)
-        self._folder = args.output_dir = of_rank_zero(
-            lambda: str(places.folder(args.output_dir)), str
-        )
+        self._folder = of_rank_zero(lambda: str(places.folder(args.output_dir)), str)
+        args.output_dir = self._folder
 
     def _divided_loader(self, trainer: Any, make: Callable[[], Any]) -> Any:
         """Build the training loader from this learner's part of the data set.
@@ -289,14 +288,17 @@ def _train(trainer: Any, shared: Path, *args: Any, **kwargs: Any) -> Any:
 
 
 def _own_checkpoint(shared: Path, own: Path, given: Any) -> Any:
+    """Translate `resume_from_checkpoint` from the `shared` folder into this learner's `own`.
+
+    Without a checkpoint of its own, the learner takes a plain training's, but no other learner's.
+    """
     newest = get_last_checkpoint(shared) or ""
     path = newest if given is True else given
-    if (
-        not (path and isinstance(path, str | Path))
-        or Path(path).resolve().parent != shared.resolve()
-    ):
+    is_path = path and isinstance(path, str | Path)
+    if not is_path or Path(path).resolve().parent != shared.resolve():
         return given
-    if (same := own / Path(path).name).is_dir() and same.name != Path(newest).name:
+    same = own / Path(path).name
+    if same.is_dir() and same.name != Path(newest).name:
         return str(same)  # the script has chosen a step
     last = get_last_checkpoint(own)
     return last if last or guarded(str(path), True, _is_a_learners, path) else path

@@ -77,7 +77,9 @@ def _search_later(
 
 
 def _restore_found(connector: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
-    if _is_learner(trainer := connector.trainer):
+    """Make the search that `_search_later` has put off, and restore rank 0's choice."""
+    trainer = connector.trainer
+    if _is_learner(trainer):
         is_search = isinstance(checkpoint_path, functools.partial)
         found = given = checkpoint_path() if is_search else checkpoint_path
         if given and trainer.is_global_zero:

@@ -150,12 +150,13 @@ class TrainerLoops:
         """Whether a plain Trainer would have reached its `max_steps` at this position."""
         trainer = self._trainer
         learner = self._learner
-        each = 1.0  # under manual optimization `global_step` counts the steps of all optimizers
+        per_step = 1.0  # under manual optimization `global_step` counts the steps of all optimizers
         made = learner.start_step + learner.own_steps
         if not self._is_automatic and made:
-            each = (trainer.global_step - self.first_step) / made
-            each = min(each, len(trainer.optimizers))
-        return bool(0 < trainer.max_steps <= trainer.global_step + learner.skipped_steps * each)
+            per_step = (trainer.global_step - self.first_step) / made
+            per_step = min(per_step, len(trainer.optimizers))
+        plain_step = trainer.global_step + learner.skipped_steps * per_step
+        return bool(0 < trainer.max_steps <= plain_step)
 
     @property
     def has_ended(self) -> bool:

@@ -1,4 +1,9 @@
-"""Puts the Trainer's epoch and batch counters where a restarted learner's data goes on."""
+"""Puts the Trainer's epoch and batch counters where a restarted learner's data goes on.
+
+Lightning restores its counters from a checkpoint, but begins the loader again. Our loader goes on
+(`data/position.py`), often further than the checkpoint, since the syncer has heard of later
+batches. So the counters must follow it, or epochs and validations would end at other batches.
+"""
 
 from __future__ import annotations
 
@@ -53,13 +58,13 @@ def go_on(trainer: Any, learner: Learner) -> FirstBatch | None:
     is_left = is_restart and trainer.strategy.reduce_boolean_decision(places is None, all=False)
     if is_left and places is not None:
         position.leave_to_script()  # as another rank does
-        iter(loop._data_fetcher)
+        iter(loop._data_fetcher)  # Lightning has opened the loader already, at our place
         places = None
     if places is None:
         if "cut" in learner.restored and _has_trained_last_batch(trainer):
             _begin_epoch(trainer, loop.epoch_progress.current.started)
         return None
-    saved, known = places
+    saved, known = places  # of the checkpoint, and the furthest that anybody has heard of
     is_within = learner.has_checkpoint and _is_within_an_epoch(trainer, saved)
     if saved.offset and not is_within:
         saved = Place(saved.number + 1, 0)

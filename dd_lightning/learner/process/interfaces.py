@@ -87,7 +87,7 @@ def interface_of(address: str) -> str:
         for _, name in socket.if_nameindex():
             with contextlib.suppress(OSError):  # it has no IPv4 address
                 answer = fcntl.ioctl(any_socket, SIOCGIFADDR, name.encode().ljust(40, b"\0"))
-                if answer[20:24] == packed:
+                if answer[20:24] == packed:  # `sin_addr` in the kernel's `struct ifreq`
                     return name
     return ""
 

@@ -96,14 +96,15 @@ def boundary_s(
         ranks: of the whole learner.
     """
     gigabytes = WEIGHT_BYTES * fragment / 1e9
-    each_s = DEVICE_S[device] * (2 + 2 * blends)
+    copies = 4 if blends else 2  # within the device
+    each_s = DEVICE_S[device] * copies  # for each GB
     if in_pieces:
         each_s += BLENDED_PIECES_S if blends else PIECES_S
     if not is_sharded:  # one broadcast
         if ranks > 1:
             each_s += BETWEEN_NODES_S if nodes > 1 else IN_NODE_S
         return gigabytes * each_s
-    passes = 2 + blends  # of all shards, to rank 0 or from it
+    passes = 3 if blends else 2  # of all shards, to rank 0 or from it
     each_s += passes * ((1 / nodes - 1 / ranks) * IN_NODE_S + (1 - 1 / nodes) * BETWEEN_NODES_S)
     return gigabytes * each_s + passes * tensors * (ranks - 1) * TRANSFER_S
 
@@ -117,16 +118,17 @@ def host_memory(
     has_half_weights: bool = False,
 ) -> float:
     """Return the bytes of host memory that rank 0 holds while it trains on a "cpu" or a "gpu"."""
-    each = WEIGHT_BYTES * (1 + WORKING_FRAGMENTS / algorithm.fragments)  # the global weights
-    each += RESIDUAL_BYTES * keeps_residual
+    per_weight = WEIGHT_BYTES * (1 + WORKING_FRAGMENTS / algorithm.fragments)  # the global weights
+    if keeps_residual:
+        per_weight += RESIDUAL_BYTES
     if has_half_weights:
-        each += HALF_BYTES
+        per_weight += HALF_BYTES
     if device == "cpu":
-        return PROCESS_BYTES + parameters * (each + TRAINING_BYTES)
+        return PROCESS_BYTES + parameters * (per_weight + TRAINING_BYTES)
     if algorithm.apply == "rebase":
-        each += WEIGHT_BYTES  # the base of its own changes
+        per_weight += WEIGHT_BYTES  # the base of its own changes
     _, pinned = gpu_memory_of(parameters, algorithm.fragments, algorithm.apply, gpu_memory)
-    return PROCESS_BYTES + parameters * each + pinned
+    return PROCESS_BYTES + parameters * per_weight + pinned
 
 
 def node_memory(
@@ -155,11 +157,11 @@ def node_memory(
     replicas = 1 / nodes if is_sharded else ranks
     uncounted = replicas - 1 if is_first else replicas  # `host_memory` counts one replica
     trained_here = uncounted if device == "cpu" else 0
-    each = STATE_BYTES * replicas + TRAINING_BYTES * trained_here
+    per_weight = STATE_BYTES * replicas + TRAINING_BYTES * trained_here
     steady = 0.0
     if is_first:
         steady = host_memory(algorithm, parameters, device, gpu_memory, True, has_half_weights)
     frozen_copies = 2 * replicas + (1 if is_sharded and is_first else 0)
     return round(
-        steady + parameters * each + frozen_copies * frozen_bytes + ranks * RANK_BYTES[device]
+        steady + parameters * per_weight + frozen_copies * frozen_bytes + ranks * RANK_BYTES[device]
     )

@@ -46,9 +46,9 @@ def following(
     yield
     if not pairs:
         return
-    if not everywhere(
-        all(fragment.version[1] == 0 for at in syncers for fragment in at.core.fragments)
-    ):
+    fragments = (fragment for syncer in syncers for fragment in syncer.core.fragments)
+    is_before_first_merge = all(fragment.version[1] == 0 for fragment in fragments)
+    if not everywhere(is_before_first_merge):
         warn(TOO_LATE)
         return
     for other, source in pairs:

@@ -91,7 +91,9 @@ class Entries:
                 entry = before[name]
             if entry.is_parameter and id(entry.tensor) in moved:
                 self.renamed.add(name)
-                self.tied[name] = name = moved[id(entry.tensor)]
+                original_name = moved[id(entry.tensor)]
+                self.tied[name] = original_name
+                name = original_name
             first = first_names.setdefault(_place(entry), name)
             if first == name:
                 self.by_name[name] = entry
@@ -172,10 +174,10 @@ def stepped_outside(optimizers: Iterable[Any], module: nn.Module) -> list[Tensor
 def held_by(optimizers: Iterable[Any]) -> dict[int, Tensor]:
     """Return the tensors of these optimizers' groups, by their `id`."""
     return {
-        id(p): p
+        id(parameter): parameter
         for optimizer in optimizers
         for group in optimizer.param_groups
-        for p in group["params"]
+        for parameter in group["params"]
     }
 
 

@@ -49,7 +49,9 @@ class MasterCopies:
     def look(self) -> None:
         """Search the optimizers for master weights. Only the first few calls do anything."""
         self._looks += 1
-        for optimizer in self._optimizers if self._looks <= LOOKS + 1 else ():
+        if self._looks > LOOKS + 1:  # the first look is before any step
+            return
+        for optimizer in self._optimizers:
             for (attribute, key), family in self._families(optimizer):
                 place = (id(optimizer), attribute, key)
                 if place not in self._found and self._are_copies(family):
@@ -72,6 +74,7 @@ class MasterCopies:
             copy.add_(own.to(copy.device))
 
     def _families(self, optimizer: Optimizer) -> Iterator[tuple[tuple[str, Any], Family]]:
+        """Yield each place where the optimizer may keep copies, with its lookup by parameter."""
         for attribute, value in vars(optimizer).items():
             if isinstance(value, Mapping) and any(id(key) in self._own for key in value):
                 entries = [item for item in value.values() if isinstance(item, Mapping)]
@@ -122,7 +125,8 @@ def _in_table(optimizer: Optimizer, attribute: str, key: Any, parameter: Tensor)
 
 def _tensors_in(value: Any, depth: int = 3) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
-        yield from () if torch.nn.parameter.is_lazy(value) else (value,)
+        if not torch.nn.parameter.is_lazy(value):
+            yield value
     elif depth and isinstance(value, Mapping | list | tuple):
         for item in value.values() if isinstance(value, Mapping) else value:
             yield from _tensors_in(item, depth - 1)

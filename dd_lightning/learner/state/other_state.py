@@ -53,20 +53,14 @@ Snapshot = Callable[[], tuple[Extra, ...]]
 
 
 class OtherState:
-    """Tracks the tensors outside the fragments, and reports them to the first syncer.
+    """Tracks the tensors outside the fragments, and reports them to the syncer.
 
     Create it on rank 0 before the global weights are loaded. If the learner has several ranks, call
     every method except `after_step` inside `Group.section`.
-
-    Args:
-        parts: the module's values for each syncer that was joined so far.
     """
 
-    def __init__(
-        self, parts: Callable[[], Sequence[ModelValues]], algorithm: AlgorithmConfig
-    ) -> None:
-        self._parts = parts
-        self._values = parts()[0]
+    def __init__(self, values: ModelValues, algorithm: AlgorithmConfig) -> None:
+        self._values = values
         self._algorithm = algorithm
         self._entries = self._values.entries
         self._at_start = set(self._entries.by_name)
@@ -142,17 +136,17 @@ class OtherState:
         Raises:
             CannotTakePart: a constant differs that is too large to be sent.
         """
-        self._covered = {name for part in self._parts() for name in part.covered}
+        self._covered = set(self._values.covered)
         self._constants = sorted(self._at_start - (self._covered - self._values.constants))
         self._digests |= {n: self._digest(n) for n in self._constants if n not in self._digests}
-        came = {name for part in self._parts() for name in part.came}
+        came = self._values.came
         mine = {name for name in self._constants if name not in came and not self._is_local(name)}
         if has_own:
             taken = self._constants_of(theirs, mine & self._frozen_bases())
         else:
             taken = self._constants_of(theirs, mine) | self._state_of(theirs, mine)
-        for part in self._parts():
-            part.keep_queues([name for name, record in theirs.items() if record.why == Why.QUEUE])
+        queues = [name for name, record in theirs.items() if record.why == Why.QUEUE]
+        self._values.keep_queues(queues)
         self._values.write_named(taken)
         self._digests |= {name: self._digest(name) for name in taken}
         self._watch = Watch(self._entries.find, self._digests)
@@ -301,17 +295,16 @@ class OtherState:
         """Record the tensors that have changed or appeared. Raises CannotTakePart for a trained
         parameter that cannot be merged."""
         assert self._watch is not None  # it has started
-        for part in self._parts():
-            part.entries.refresh()
-            self._watch.forget(part.came)  # merges change them; `ModelValues` sees what else does
+        self._entries.refresh()
+        # Merges change the tensors that came, and `ModelValues` sees what else does.
+        self._watch.forget(self._values.came)
         changed = self._watch.look().union(changed)
         self._changed |= changed
-        for part in self._parts():
-            part.began_to_change(changed)
+        self._values.began_to_change(changed)
         names = self._changed.union(
             self._entries.by_name.keys() ^ self._at_start,
             self._entries.renamed,
-            *(part.left for part in self._parts()),
+            self._values.left,
         )
         self._reported = [[] for _ in self._reported]
         for record in filter(None, map(self._fate_now, sorted(names))):
@@ -379,11 +372,7 @@ class OtherState:
         wanted = [
             (record.fate != Fate.AVERAGED, dense_bytes(record), record.name, record.fate)
             for record in found
-            if record.dtype
-            and record.fate not in (Fate.MERGED, Fate.DESCRIBED)
-            and (
-                record.fate != Fate.AVERAGED or record.why not in ("", Why.CHANGES)
-            )  # else in the layout
+            if _may_carry_values(record)
             if record.sparse or is_plain(self._tensor(record.name))
         ]
         sent = []
@@ -414,14 +403,13 @@ class OtherState:
 
     def _has_left(self, name: str) -> str:
         """Return why a tensor is no longer merged as part of the layout, or "" if it still is."""
-        return next((part.left[name] for part in self._parts() if name in part.left), "")
+        return self._values.left.get(name, "")
 
     def _is_local(self, name: str) -> bool:
         pattern = self._algorithm.local_tensors
         is_buffer = not self._entries.by_name[name].is_parameter
-        return (is_buffer and not self._algorithm.buffers) or bool(
-            pattern and re.search(pattern, name)
-        )
+        is_named = bool(pattern and re.search(pattern, name))
+        return is_named or (is_buffer and not self._algorithm.buffers)
 
     def _record(self, name: str, fate: str, why: str = "") -> Extra:
         return record_of(name, fate, why, self._tensor(name), self._shape(name))
@@ -436,6 +424,13 @@ class OtherState:
 
     def _digest(self, name: str) -> Tensor:
         return digest_of(self._values.whole_named(name))
+
+
+def _may_carry_values(record: Extra) -> bool:
+    """Return whether a record is of a tensor whose values travel in no fragment."""
+    is_averaged_in_layout = record.fate == Fate.AVERAGED and record.why in ("", Why.CHANGES)
+    is_sent_otherwise = is_averaged_in_layout or record.fate in (Fate.MERGED, Fate.DESCRIBED)
+    return bool(record.dtype) and not is_sent_otherwise
 
 
 def _owner(name: str) -> str:

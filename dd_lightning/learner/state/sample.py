@@ -18,11 +18,14 @@ T = TypeVar("T")
 def sample_of(tensor: Tensor, count: int = SAMPLE) -> Tensor:
     """Return a view of about `count` elements, spread over this rank's part of a dense tensor."""
     local = as_real(local_part(tensor))
+    # `reshape` would copy a strided tensor. So its dimensions are put in the order of memory, and
+    # it is narrowed until it is contiguous.
     local = local.permute(sorted(range(local.dim()), key=local.stride, reverse=True))
     while local.numel() and not local.is_contiguous():
         local = local[0]
     flat = local.reshape(-1)
-    return flat[:: len(flat) // count | 1]
+    stride = len(flat) // count | 1  # an odd one does not stay in one column of a matrix
+    return flat[::stride]
 
 
 def copied_sample(tensor: Tensor, count: int = SAMPLE) -> Tensor:

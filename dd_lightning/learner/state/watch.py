@@ -21,7 +21,7 @@ from dd_lightning.learner.state.sample import sample_of
 from dd_lightning.learner.transfers import Late
 from dd_lightning.transport import BITS, digest_of
 
-Mark = tuple[int, int, torch.Size]
+Mark = tuple[int, int, torch.Size]  # a tensor's address, version counter and shape
 
 
 def _mark(tensor: Tensor) -> Mark:
@@ -103,9 +103,11 @@ class Watch:
         changed = set()
         for name, before in self._marks.items():
             tensor = self._find(name)
-            if tensor is None or (mark := _mark(tensor))[2] != before[2]:
+            if tensor is None or tensor.shape != before[2]:
                 changed.add(name)
-            elif mark != before:
+                continue
+            mark = _mark(tensor)
+            if mark != before:
                 self._marks[name] = mark
                 self._ask_whole(name, tensor)
         for samples in self._samples:
