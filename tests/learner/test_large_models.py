@@ -87,6 +87,7 @@ def test_a_rebase_is_charged_only_where_merges_come_late(capsys):
 
 def test_the_estimate_charges_the_wait_for_pieces(capsys):
     words = "--step-s=4 --steps=500 algorithm.apply=overwrite algorithm.fragments=12"
-    found = estimated(capsys, 8.03e9, words)
-    assert found["in_pieces"] and found["boundary_share"] == pytest.approx(0.6 / 4, rel=0.1)
+    found = estimated(capsys, 8.03e9, f"{words} syncers=2")  # one could not encrypt so many rounds
+    wait_s = 0.22 * 8.03 * 4 / 12  # `PIECES_S` for each GB of a float32 fragment
+    assert found["in_pieces"] and found["boundary_share"] == pytest.approx(wait_s / 4, rel=0.1)
     assert "algorithm.fragments=auto" in str(found["advice"])

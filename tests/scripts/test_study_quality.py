@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 
 import pytest
 import stored_runs
@@ -40,4 +41,4 @@ def test_nothing_is_sooner_than_a_learner_that_gains_nothing_from_more_steps(tmp
 def test_the_page_of_merges_has_the_stored_losses():
     runs, seeds = stored_runs.StoredRuns(study_rates.RESULTS, trains=False), [1, 2, 3]
     rates = study_rates.table(runs, list(study_rates.TASKS), seeds)
-    assert rates in study_rates.RESULTS.with_name("README.md").read_text()
+    assert rates in Path(study_rates.__file__).with_name("README.md").read_text()

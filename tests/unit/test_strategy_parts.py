@@ -6,6 +6,7 @@ import dataclasses
 import pickle
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import lightning.pytorch as pl
 import pytest
@@ -345,11 +346,12 @@ def test_what_rounding_leaves_out_goes_with_the_next_difference(codec, dtype):
 
 def test_a_channel_takes_whatever_the_model_can_need(monkeypatch):
     made = []
-    monkeypatch.setattr(comm, "lookup", lambda address, timeout_s: address)
+    only_syncer = Mock(part=(0, 1))
+    monkeypatch.setattr(comm, "lookup", lambda address, timeout_s: only_syncer)
     monkeypatch.setattr(
         comm,
         "LearnerChannel",
-        lambda found, most_bytes, **_: made.append(most_bytes),
+        lambda found, most_bytes, **_: made.append(most_bytes) or Mock(),
     )
     tensors = (TensorInfo("a", (2**20, 2**10)), TensorInfo("b", (2**30,)))
     comm.Dialer(ADDRESS, tensors, "", Timeouts)()

@@ -109,5 +109,5 @@ def test_a_syncer_that_is_the_wrong_one_is_named_at_once(caplog):
 def test_uploads_are_paced_only_on_request(monkeypatch, given, paces):
     monkeypatch.setenv("DD_PACE", given)
     monkeypatch.setattr("dd_lightning.learner.comm.LearnerChannel", channel := Mock())
-    Dialer("tcp://h:1", (), "", Timeouts)._open(Mock())
+    Dialer("tcp://h:1", (), "", Timeouts)._open(Mock(), session="")
     assert (channel.call_args.kwargs["pace"] is not None) == paces
