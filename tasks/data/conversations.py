@@ -51,10 +51,13 @@ def in_lower_case(row: Mapping[str, Any]) -> dict[str, Any]:
 def conversation_columns(names: Collection[str]) -> list[str]:
     """Return the columns that hold a conversation, as they are spelled; none if there is none."""
     spelled = spellings(names)
-    for wanted in (*((name,) for name in TURN_COLUMNS), *PAIRS):
-        if all(name in spelled for name in wanted):
-            more = BESIDE_TURNS + ((*_CONTEXT, *REASONING, "history") if wanted[1:] else ())
-            return [spelled[name] for name in (*wanted, *more) if name in spelled]
+    layouts = (*((name,) for name in TURN_COLUMNS), *PAIRS)
+    for required in layouts:
+        if all(name in spelled for name in required):
+            optional: tuple[str, ...] = BESIDE_TURNS
+            if required in PAIRS:
+                optional += (*_CONTEXT, *REASONING, "history")
+            return [spelled[name] for name in (*required, *optional) if name in spelled]
     return []
 
 
@@ -109,7 +112,8 @@ def with_images(messages: Messages, count: int) -> Messages:
     marked = [
         {**message, "content": list(_split_at_marks(message["content"]))} for message in messages
     ]
-    if not (marks := len(image_parts(marked))):
+    marks = len(image_parts(marked))
+    if not marks:
         first = next(message for message in marked if message["role"] != "system")
         if first["role"] != "user" and count:
             place = marked.index(first)
@@ -170,10 +174,10 @@ def _parsed(cell: Any) -> list[Any]:
 def _objects(row: Mapping[str, Any], names: tuple[str, ...]) -> list[dict[str, Any]]:
     """Return the JSON objects in the first non-empty column among `names`. Raises BadSample."""
     for name in names:
-        if found := _parsed(row.get(name)):
-            if not all(isinstance(item, dict) for item in found):
+        if objects := _parsed(row.get(name)):
+            if not all(isinstance(item, dict) for item in objects):
                 raise BadSample(f"`{name}` is no list of JSON objects")
-            return found
+            return objects
     return []
 
 
@@ -200,8 +204,11 @@ def _turns(cell: Any) -> list[Any]:
 
 
 def _messages(turn: Mapping[str, Any]) -> Messages:
-    if (speaker := turn.get("role") or turn.get("from")) is None:
-        if not (names := [name for name in ("user", "human", "assistant") if name in turn]):
+    """Convert a turn. One without a speaker, as `{user: ..., assistant: ...}`, gives several."""
+    speaker = turn.get("role") or turn.get("from")
+    if speaker is None:
+        names = [name for name in ("user", "human", "assistant") if name in turn]
+        if not names:
             raise Unfit("no conversation", f"a turn has {list(turn)}; needed: role, from or user")
         return [{"role": _ROLES[name], "content": _parts(turn[name])} for name in names]
     if (role := _ROLES.get(str(speaker).lower())) is None:
@@ -216,10 +223,11 @@ def _messages(turn: Mapping[str, Any]) -> Messages:
 
 
 def _parts(content: Any) -> list[dict[str, Any]]:
+    """Convert a turn's content, a string or a list of typed parts, to text and image parts."""
     parts: list[dict[str, Any]] = []
     as_list = [] if content is None else [content]
-    given = content if isinstance(content, list) else as_list
-    for part in given:
+    raw_parts = content if isinstance(content, list) else as_list
+    for part in raw_parts:
         kind = part.get("type") if isinstance(part, Mapping) else None
         if isinstance(part, str | int | float) and part is content:
             parts.append({"type": "text", "text": str(part)})

@@ -1,4 +1,8 @@
-"""A Hugging Face tokenizer as a function from documents to their ids."""
+"""Wraps a Hugging Face tokenizer to turn whole documents into token ids, for the text tasks.
+
+A tokenizer needs about 100 bytes of memory per character. So a very long document is tokenized in
+pieces, which are cut between tokens so that the ids equal those of the whole document.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +18,10 @@ from dd_lightning.errors import SettingError
 
 # What ends a document, for a bare tokenizer.json that does not say it.
 END_TOKENS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]", "\0")
-PIECE = 2**17  # characters that are tokenized at once: a tokenizer takes 100 bytes for each
-CONTEXT = 256  # characters before a piece, with which it is tokenized as within its text
+PIECE = 2**17  # characters of a long document that are tokenized at once
+CONTEXT = 256  # characters before a piece that are tokenized with it, and then dropped
+_WORD_ENDS_TRIED = 8  # candidates for a cut
+_OFFSETS_TRIED = 32  # further candidates, for text without spaces such as Chinese
 _WORD_END = re.compile(r"(?<=\w)(?=\W)")
 
 
@@ -23,6 +29,11 @@ class DocumentEncoder:
     """Tokenizes documents with special tokens, and ends each with the end token.
 
     It is picklable.
+
+    Attributes:
+        end: the id of the token that ends a document.
+        vocabulary: the size of the vocabulary.
+        unknown: the id of the token for unknown text, or None if there is none.
 
     Args:
         tokenizer: a tokenizer of `transformers` or `tokenizers`, a hub name, a folder, or the path
@@ -37,7 +48,8 @@ class DocumentEncoder:
             tokenizer = _load(os.path.expanduser(tokenizer))
         backend = getattr(tokenizer, "backend_tokenizer", tokenizer)
         self._is_fast = hasattr(backend, "encode_batch_fast")
-        if self._is_fast:  # a copy: the owner's may truncate or pad
+        if self._is_fast:
+            # Work on a copy, so that the caller's tokenizer keeps its truncation and padding.
             backend = type(backend).from_str(backend.to_str())
             backend.no_truncation()
             backend.no_padding()
@@ -65,7 +77,7 @@ class DocumentEncoder:
         else:
             rows = self.backend(texts, verbose=False)["input_ids"]
         for ids in rows:
-            if ids[-1:] != [self.end]:
+            if not ids or ids[-1] != self.end:
                 ids.append(self.end)
         return rows
 
@@ -73,41 +85,53 @@ class DocumentEncoder:
         """Return each text's token ids as an array. A long text is tokenized in pieces."""
         short = [text for text in texts if len(text) <= 2 * PIECE]
         rows = (np.array(ids, np.int32) for ids in (self(short) if short else ()))
-        return [next(rows) if len(text) <= 2 * PIECE else self._long(text) for text in texts]
+        return [next(rows) if len(text) <= 2 * PIECE else self._encode_long(text) for text in texts]
 
-    def _long(self, text: str) -> np.ndarray:
-        # A probe shows which special tokens come before and after a document's own.
-        bare = self._bare("a")
-        marked = self(["a"])[0]
-        start = next(at for at in range(len(marked)) if marked[at : at + len(bare)] == bare)
-        before = marked[:start]
-        after = marked[start + len(bare) :]
-        parts = itertools.chain([before], self._pieces(text), [after])
+    def _encode_long(self, text: str) -> np.ndarray:
+        """Tokenize a document piece by piece, and add the special tokens around it."""
+        prefix, suffix = self._special_tokens()
+        parts = itertools.chain([prefix], self._encode_pieces(text), [suffix])
         return np.concatenate([np.array(ids, np.int32) for ids in parts])
 
-    def _pieces(self, text: str) -> Iterator[list[int]]:
-        """Split a text where no token spans the cut, so that the pieces give the same ids."""
+    def _special_tokens(self) -> tuple[list[int], list[int]]:
+        """Return the ids that stand before and after a document, by tokenizing "a" both ways."""
+        plain = self._encode_plain("a")
+        wrapped = self(["a"])[0]
+        start = next(at for at in range(len(wrapped)) if wrapped[at : at + len(plain)] == plain)
+        return wrapped[:start], wrapped[start + len(plain) :]
+
+    def _encode_pieces(self, text: str) -> Iterator[list[int]]:
+        """Yield the ids of consecutive pieces of about `PIECE` characters."""
         start = 0
         context = ""
         while start < len(text):
-            near = start + PIECE
-            word_ends = (found.start() for found in _WORD_END.finditer(text, near, near + PIECE))
-            # Text without spaces, such as Chinese, may have no end of a word nearby.
-            places = (*itertools.islice(word_ends, 8), *range(near, near + 32))
-            cut = next((at for at in places if self._is_border(text, at)), None)
-            end = near if cut is None else cut
+            earliest_end = start + PIECE
+            cut = self._find_cut(text, earliest_end)
+            end = earliest_end if cut is None else cut
             # Without the context, a tokenizer would mark the piece's first word as a text's first.
-            with_context = self._bare(context + text[start:end])
-            yield with_context[len(self._bare(context)) :]
+            with_context = self._encode_plain(context + text[start:end])
+            yield with_context[len(self._encode_plain(context)) :]
             start = end
             context = "" if cut is None else text[end - CONTEXT : end]
 
-    def _is_border(self, text: str, at: int) -> bool:
-        """Return whether the tokens before a place stay the same when the text goes on."""
-        before = self._bare(text[at - CONTEXT : at])
-        return self._bare(text[at - CONTEXT : at + CONTEXT])[: len(before)] == before
+    def _find_cut(self, text: str, earliest: int) -> int | None:
+        """Return an offset from `earliest` on that no token spans, or None if none is found."""
+        word_ends = (
+            match.start() for match in _WORD_END.finditer(text, earliest, earliest + PIECE)
+        )
+        candidates = (
+            *itertools.islice(word_ends, _WORD_ENDS_TRIED),
+            *range(earliest, earliest + _OFFSETS_TRIED),
+        )
+        return next((at for at in candidates if self._is_token_boundary(text, at)), None)
 
-    def _bare(self, text: str) -> list[int]:
+    def _is_token_boundary(self, text: str, at: int) -> bool:
+        """Return whether the tokens before an offset stay the same when the text goes on."""
+        before = self._encode_plain(text[at - CONTEXT : at])
+        continued = self._encode_plain(text[at - CONTEXT : at + CONTEXT])
+        return continued[: len(before)] == before
+
+    def _encode_plain(self, text: str) -> list[int]:
         """Return a text's ids without special tokens."""
         if self._is_fast:
             return list(self.backend.encode_batch_fast([text], add_special_tokens=False)[0].ids)

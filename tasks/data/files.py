@@ -107,7 +107,7 @@ def list_files(paths: str | Sequence[str], setting: str, account: Account) -> li
     Raises:
         ValueError: a path does not exist or holds no file.
     """
-    found: dict[str, File] = {}
+    by_url: dict[str, File] = {}
     progress = ProgressLog(f"listing {setting}", "files")
     patterns = list(_patterns(paths, setting))
     for pattern in patterns:
@@ -118,19 +118,18 @@ def list_files(paths: str | Sequence[str], setting: str, account: Account) -> li
             if not file.named and _JUNK.search(file.name):
                 account.note("left_out", "hidden", file.name)
             else:
-                found.setdefault(file.url, file)
+                by_url.setdefault(file.url, file)
         if is_empty:
             raise SettingError(
                 f"{setting} names {web.shown(pattern)!r}, where there is no file; allowed: a file, "
                 "a folder, a glob, a brace list or a URL"
             )
-    folders = roles_of_folders({file.name.rpartition("/")[0] for file in found.values()})
-    return [
-        replace(file, splits=splits)
-        if any(splits := folders[file.name.rpartition("/")[0]])
-        else file
-        for file in found.values()
-    ]
+    folders = roles_of_folders({file.name.rpartition("/")[0] for file in by_url.values()})
+    listed = []
+    for file in by_url.values():
+        splits = folders[file.name.rpartition("/")[0]]
+        listed.append(replace(file, splits=splits) if any(splits) else file)
+    return listed
 
 
 def with_sizes(files: Sequence[File]) -> list[File]:
@@ -190,15 +189,15 @@ def by_role(files: Sequence[File], account: Account) -> Roles:
         for file in files
         if not (file.has_suffix(*IMAGE_SUFFIXES) or {VALIDATION, TEST} & set(file.splits))
     )
-    found: dict[str, list[File]] = {TEST: [], VALIDATION: [], TRAIN: []}
+    files_of_role: dict[str, list[File]] = {TEST: [], VALIDATION: [], TRAIN: []}
     for file in files:
         role = None if file.named else paired.get(file.name) or role_of(file, has_train)
-        found[role or TRAIN].append(file)
-    keep(found[TEST], [], "a test set", account)
-    held_out = {file.identity for file in found[TEST] + found[VALIDATION]}
-    roles = Roles([], found[VALIDATION], found[TEST])
+        files_of_role[role or TRAIN].append(file)
+    keep(files_of_role[TEST], [], "a test set", account)
+    held_out = {file.identity for file in files_of_role[TEST] + files_of_role[VALIDATION]}
+    roles = Roles([], files_of_role[VALIDATION], files_of_role[TEST])
     seen = set()
-    for file in found[TRAIN]:
+    for file in files_of_role[TRAIN]:
         if file.identity in held_out:
             account.note("left_out", "a link to what is held out", file.name)
         elif file.has_suffix(*IMAGE_SUFFIXES):  # one image may be in two classes
@@ -247,6 +246,7 @@ def describe(role: str, path: str, files: Sequence[File], weight: float = 1.0) -
 
 
 def _patterns(paths: str | Sequence[str], setting: str) -> Iterator[str]:
+    """Split the paths at `::`, and expand brace lists such as `shard-{000..127}.tar`."""
     for path in [paths] if isinstance(paths, str) else paths:
         if os.path.exists(path):  # whatever characters its name has
             yield path
@@ -266,7 +266,8 @@ def _files_of(pattern: str, setting: str, is_one_of_many: bool) -> Iterator[File
         yield File(pattern, pattern, None, named=True)
     elif web.is_http(pattern):
         yield from _on_server(pattern)
-    elif is_one_of_many and (shard := _SHARD.fullmatch(pattern)):  # its store is not asked
+    elif is_one_of_many and (shard := _SHARD.fullmatch(pattern)):
+        # A request for each of many shards would be slow, so the store is not asked yet.
         yield File(pattern, shard[2], None, named=True, real=f"{_canonical(shard[1])}/{shard[2]}")
     elif (path := fetch.local_path(pattern)) is not None:
         yield from _on_disk(os.path.abspath(path.expanduser()), setting)
@@ -301,12 +302,14 @@ def _on_disk(path: str, setting: str) -> Iterator[File]:
     try:
         for name in sorted(glob.glob(pattern, root_dir=root, recursive=True)):
             match = os.path.normpath(root + name)
-            is_folder = os.path.isdir(match)
-            for url, real in (
-                _walk(match, seen) if is_folder else [(match, os.path.realpath(match))]
-            ):
-                is_image = url.lower().endswith(IMAGE_SUFFIXES)  # a million: none is asked its size
-                size = None if is_image else os.path.getsize(url) if os.path.exists(url) else 0
+            paths = (
+                _walk(match, seen) if os.path.isdir(match) else [(match, os.path.realpath(match))]
+            )
+            for url, real in paths:
+                if url.lower().endswith(IMAGE_SUFFIXES):
+                    size = None  # There may be millions of images, too many to stat.
+                else:
+                    size = os.path.getsize(url) if os.path.exists(url) else 0
                 yield File(url, url.removeprefix(root), size, real="" if real == url else real)
     except OSError as error:
         raise SettingError(f"{setting}: {error.filename} cannot be listed ({error})") from error
@@ -329,6 +332,7 @@ def _walk(folder: str, seen: set[str]) -> Iterator[tuple[str, str]]:
 
 
 def _in_store(url: str) -> Iterator[File]:
+    """List a file, folder or glob in an object store, through fsspec."""
     system, path = fetch.file_system(url)
     is_glob = glob.has_magic(path)
     if not is_glob and len(Path(path).suffix) > 1 and not url.endswith("/"):
@@ -338,17 +342,23 @@ def _in_store(url: str) -> Iterator[File]:
             yield File(url, path.rpartition("/")[2], info["size"], named=True, real=real)
             return
     root = _root(path) if is_glob else path.rstrip("/") + "/"
-    found = fetch.from_store(url, lambda fs, at: fs.glob(at, detail=True)) if is_glob else {}
-    for folder in [name for name in found if found[name]["type"] != "file"] if is_glob else [path]:
-        found |= fetch.from_store(
+    if is_glob:
+        entries = fetch.from_store(url, lambda fs, at: fs.glob(at, detail=True))
+        folders = [name for name in entries if entries[name]["type"] != "file"]
+    else:
+        entries = {}
+        folders = [path]
+    for folder in folders:
+        entries |= fetch.from_store(
             system.unstrip_protocol(folder), lambda fs, at: fs.find(at, detail=True)
         )
-    for name, info in sorted(found.items()):
+    for name, info in sorted(entries.items()):
         if info["type"] == "file" and not name.endswith("/"):
             yield File(system.unstrip_protocol(name), name.removeprefix(root), info["size"])
 
 
 def _on_server(url: str) -> Iterator[File]:
+    """List a file, folder or glob on an HTTP server, by following the links of its index pages."""
     address = url.partition("?")[0]
     name = unquote(address.partition("://")[2].partition("/")[2].rpartition("/")[2])
     if "*" not in address and ("." in name or "?" in url):
@@ -357,10 +367,10 @@ def _on_server(url: str) -> Iterator[File]:
     root = address.partition("*")[0].rpartition("/")[0] if "*" in address else address.rstrip("/")
     wanted = unquote(address.removeprefix(root)).strip("/") or "**"
     matches = [re.compile(glob_translate(pattern)).match for pattern in (wanted, f"{wanted}/**")]
-    for found in _index(root + "/", MAX_HTTP_DEPTH):
-        name = unquote(found.removeprefix(root + "/"))
+    for link in _index(root + "/", MAX_HTTP_DEPTH):
+        name = unquote(link.removeprefix(root + "/"))
         if any(match(name) for match in matches):
-            yield File(found, name, None)
+            yield File(link, name, None)
 
 
 def _index(folder: str, depth: int) -> Iterator[str]:

@@ -71,8 +71,9 @@ def dataset_files(
 def _list(
     path: str, subsets: Sequence[str], split: str | None, revision: str | None, setting: str
 ) -> Listing:
-    found: Listing = {TRAIN: [], VALIDATION: [], TEST: []}
-    path, where = os.path.expanduser(path), f"{setting} names the data set {path!r}"
+    listing: Listing = {TRAIN: [], VALIDATION: [], TEST: []}
+    where = f"{setting} names the data set {path!r}"
+    path = os.path.expanduser(path)
     where += "" if os.path.exists(path) else " (here there is no file of that name)"
     # A bare name may be a mistyped path, on a machine that never reaches the hub.
     ask = partial(_asked, path=path, where=where, waits=bool(subsets or split or revision))
@@ -86,8 +87,8 @@ def _list(
             builder = load(name=subset)
             splits = {str(name): urls for name, urls in builder.config.data_files.items()}
             roles = {name: role_of_words(name, beside_train=True) for name in splits}
-            others = [name for name in splits if roles[name] not in (VALIDATION, TEST)]
-            by_default = [TRAIN] if len(others) > 1 else others
+            trainable = [name for name in splits if roles[name] not in (VALIDATION, TEST)]
+            by_default = [TRAIN] if len(trainable) > 1 else trainable
             wanted = split.split("+") if split else by_default
             if not set(wanted) <= set(splits):
                 raise SettingError(
@@ -95,12 +96,12 @@ def _list(
                     f"one, as in '{setting}={{path:{path},split:{next(iter(splits))}}}'"
                 )
             for name, urls in splits.items():
-                if name in wanted or name not in others:
+                if name in wanted or name not in trainable:
                     role = TRAIN if name in wanted else str(roles[name])
-                    found[role] += _files(urls, builder.base_path)
+                    listing[role] += _files(urls, builder.base_path)
             progress.advance()
     # subsets may overlap, as `all` and its parts do
-    return {role: list({file.url: file for file in found[role]}.values()) for role in found}
+    return {role: list({file.url: file for file in listing[role]}.values()) for role in listing}
 
 
 @contextmanager
@@ -144,8 +145,8 @@ def _asked(call: Callable[..., Any], path: str, where: str, waits: bool, **more:
                 raise fetch.FetchError(f"{where}, but the hub fails: {error}") from error
             else:
                 raise
-            said = " ".join(str(error).partition("Example of usage")[0].split())
-            raise fetch.Inaccessible(f"{where}: {said} ({advice})") from error
+            message = " ".join(str(error).partition("Example of usage")[0].split())
+            raise fetch.Inaccessible(f"{where}: {message} ({advice})") from error
 
     return fetch.retried(f"{fetch.HUB}datasets/{path}", ask)
 

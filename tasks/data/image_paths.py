@@ -44,9 +44,10 @@ class ImageFinder:
             with suppress(ValueError):
                 return base64.b64decode(cell.partition(",")[2])
         path = cell.strip()
-        if max(map(len, path.split("/"))) > 255 or len(path) > 4000:
+        if max(map(len, path.split("/"))) > 255 or len(path) > 4000:  # the file system's limits
             raise BadSample("no image", f"a string that is no path: {path[:20]}...")
-        if is_url(path) or path.startswith(PIPE) or "\0" in path:  # a table is data: it asks nobody
+        # Hazard: a row of data must never make us fetch a URL or run a command.
+        if is_url(path) or path.startswith(PIPE) or "\0" in path:
             raise BadSample("an address, no path", "download the images first, as with img2dataset")
         if not os.path.exists(f"{self._beside}/{path}"):  # as Windows writes it
             path = path.replace("\\", "/")
@@ -62,6 +63,7 @@ class ImageFinder:
         raise BadSample("no such image", f"{path[:200]}; name its folder as task.data.image_folder")
 
     def _roots(self, path: str) -> Iterator[str]:
+        """Yield the folders to which an image's path may be relative, the likeliest first."""
         here = self._beside
         above = self._beside.rpartition("/")[0]
         last_word = re.split(r"[_-]", self._name.partition(".")[0])[-1]  # captions_train2017.json
@@ -73,12 +75,13 @@ class ImageFinder:
             )
         if not above.endswith(":/"):
             yield above
-        found = [
+        holders = [
             subfolder
             for subfolder in self._subfolders
             if os.path.exists(os.path.join(subfolder, path))
         ]
-        yield from found if len(found) == 1 else ()
+        if len(holders) == 1:
+            yield holders[0]
 
     @cached_property
     def _subfolders(self) -> list[str]:

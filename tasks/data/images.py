@@ -57,14 +57,8 @@ IMAGE_COLUMNS = (
     *("filepath", "file_name", "filename", "image", "image_path", "path", "file"),
     *("images", "img", "jpg", "png", "webp", "file_names", "image_name"),
 )
-STORED_IMAGE_COLUMNS = (
-    "image",
-    "images",
-    "img",
-    "jpg",
-    "png",
-    "webp",
-)  # first in Parquet and Arrow
+# In Parquet and Arrow files, these columns are preferred.
+STORED_IMAGE_COLUMNS = ("image", "images", "img", "jpg", "png", "webp")
 CAPTION_COLUMNS = ("caption", "title", "text", "txt", "captions", "sentences", "comment")
 LABEL_COLUMNS = ("label", "labels", "fine_label", "cls", "class")
 _HALF_CHARACTER = re.compile("[\ud800-\udc7f\udd00-\udfff]")  # of JSON; the others are stray bytes
@@ -138,9 +132,11 @@ def class_of(file: File) -> str | None:
     A `train/` that holds the images itself is a class, as in CIFAR-100.
     """
     folders = file.name.split("/")[:-1]
-    if _split_of(file) is not None:  # an archive unpacks as `train/train/`
-        return folders[2 if folders[0] == folders[1] and folders[2:] else 1]
-    return folders[0] if folders and file.splits[:1] in ((), (None,), (TRAIN,)) else None
+    if _split_of(file) is not None:
+        is_doubled = folders[0] == folders[1] and len(folders) > 2  # unpacked as `train/train/`
+        return folders[2 if is_doubled else 1]
+    is_held_out = bool(file.splits) and file.splits[0] not in (None, TRAIN)
+    return folders[0] if folders and not is_held_out else None
 
 
 def _split_of(file: File) -> str | None:
@@ -180,20 +176,20 @@ class ImageFormats:
     def select_by_suffix(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
         """Select files as 0.2.0 did, or with `select` if that finds none."""
         notes = Account()
-        if not (found := images_by_suffix(files, self._kind, self, notes)):
+        if not (selected := images_by_suffix(files, self._kind, self, notes)):
             return self.select(files, setting, account)
         account.add(notes)
-        return self._in_classes(found, setting, account)
+        return self._in_classes(selected, setting, account)
 
     def __call__(self, file: File) -> AbstractContextManager[Chunks]:
-        found = format_of(file, self._kind) or TAR
+        file_format = format_of(file, self._kind) or TAR
         decoders: dict[Any, Callable[[Any], Example]]
         decoders = {TAR: self._from_fields, IMAGE: self._from_file}
-        decode = decoders.get(found) or partial(
+        decode = decoders.get(file_format) or partial(
             self._from_row, file, ImageFinder(file, self.image_folder)
         )
         decode = partial(_decoded, decode) if self.decodes else decode
-        return found.open(file, Reading(decode, self._columns, self._image_path))
+        return file_format.open(file, Reading(decode, self._columns, self._image_path))
 
     def stored_classes(self, file: File) -> tuple[str, ...]:
         """Return the names that a file of `datasets` gives to its labels, if any."""
@@ -214,11 +210,11 @@ class ImageFormats:
         if any(_split_of(file) == TRAIN for file in images):
             below = [file for file in images if _split_of(file) is not None]
             images = keep(images, below, "in no class of train/ or val/", account)
-        if not (found := [file for file in images if class_of(file) is not None]):
+        if not (in_class_folders := [file for file in images if class_of(file) is not None]):
             raise SettingError(
                 f"{setting} has images, as {images[0].name}, but not in a folder for each class"
             )
-        return keep(images, found, "in no folder of a class", account)
+        return keep(images, in_class_folders, "in no folder of a class", account)
 
     @cached_property
     def _labels(self) -> dict[str | None, int]:
@@ -233,12 +229,13 @@ class ImageFormats:
         return Example(read_file(file.url, "no such image"), label=label)
 
     def _from_fields(self, fields: Fields) -> Example:
+        """Decode a sample of a tar, from its files by their extensions."""
         images = images_of(fields)
         key = self.caption_column
         plain = fields.get("txt" if self.classes is None else "cls") if key is None else None
         row = {} if plain else parse_row(fields.get("json", b"{}"))[0]
-        if self.classes is None and plain is None and (talk := self._conversation(row)):
-            return _conversation(read_messages(talk), images)
+        if self.classes is None and plain is None and (conversation := self._conversation(row)):
+            return _conversation(read_messages(conversation), images)
         if len(images) != 1:
             raise Unfit("no image", f"it holds {sorted(fields)}; needed is one of {IMAGE_FIELDS}")
         if self.classes is not None:
@@ -252,15 +249,16 @@ class ImageFormats:
         return _captioned(images[0], _caption_lines(row[key or ""]) if plain is None else plain)
 
     def _from_row(self, file: File, finder: ImageFinder, row: Row) -> Example:
+        """Decode a row of a table or of a JSON file."""
         image, targets = self._find_columns(row, IMAGE_COLUMNS, Unfit)
         check_split(file, row.get(_column(row, SPLIT, ()) or SPLIT))
         cell = row[image] if image else None
         as_list = [] if cell is None else [cell]
         cells = cell if isinstance(cell, list) else as_list
-        if self.classes is None and (talk := self._conversation(row)):
+        if self.classes is None and (conversation := self._conversation(row)):
             if row.get("video") or row.get("videos"):
                 raise BadSample("a conversation about a video")
-            messages = read_messages(talk)
+            messages = read_messages(conversation)
             cells = [cell for cell in cells if cell != ""]
             cells = cells or [part["image"] for part in image_parts(messages)]
             return _conversation(messages, [finder.read(cell) for cell in cells])
@@ -281,10 +279,11 @@ class ImageFormats:
     def _targets(self, names: Collection[str]) -> list[str]:
         """Return the columns to learn from: a class, turns, captions, or question and answer."""
         usual = CAPTION_COLUMNS if self.classes is None else LABEL_COLUMNS
-        found = _column(names, self.caption_column, usual)
-        is_open = self.classes is None and self.caption_column is None
-        talk = conversation_columns(names) if is_open else []
-        return talk if found is None or (talk and talk[0].lower() in TURN_COLUMNS) else [found]
+        column = _column(names, self.caption_column, usual)
+        may_be_conversation = self.classes is None and self.caption_column is None
+        conversation = conversation_columns(names) if may_be_conversation else []
+        has_turns = bool(conversation) and conversation[0].lower() in TURN_COLUMNS
+        return conversation if column is None or has_turns else [column]
 
     def _find_columns(
         self, names: Collection[str], usual: tuple[str, ...], error: type[Unfit]
@@ -292,8 +291,10 @@ class ImageFormats:
         """Return the image's column, which a conversation may lack, and the target columns."""
         image = _column(names, self.image_column, usual)
         targets = self._targets(names)
-        is_optional = bool(targets) and targets[0].lower() in TURN_COLUMNS
-        if targets and (image or (is_optional and not (self.image_column and error is UnfitFile))):
+        has_turns = bool(targets) and targets[0].lower() in TURN_COLUMNS
+        # A single row may lack the column that the user named, but a whole file may not.
+        needs_named_column = bool(self.image_column) and error is UnfitFile
+        if targets and (image or (has_turns and not needs_named_column)):
             return image, targets
         target = "caption" if self.classes is None else "label"
         what = "image" if targets else target
@@ -315,7 +316,8 @@ class ImageFormats:
         return cell if cell and len(str(cell)) <= 4000 else None  # longer: the image itself
 
     def _label(self, cell: object) -> int:
-        if not (text := str(cell).strip()).isdecimal():
+        text = str(cell).strip()
+        if not text.isdecimal():
             if text not in self._labels:
                 raise BadSample(
                     "no class", f"{text[:40]!r} is no number or name of task.data.classes"

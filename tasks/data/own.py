@@ -56,9 +56,9 @@ class OwnFiles:
         for file in self.train + self.validation:
             size += _size(file)
             self._check_size(size)
-        for role, found in (("train", self.train), ("validation", self.validation)):
-            if found:
-                self.listed.sources.append(describe(role, self.path, found))
+        for role, files_of_role in (("train", self.train), ("validation", self.validation)):
+            if files_of_role:
+                self.listed.sources.append(describe(role, self.path, files_of_role))
 
     def read(
         self, files: Sequence[File], formats: Formats, account: Account
@@ -66,11 +66,13 @@ class OwnFiles:
         """Read all samples with `read_all`, and refuse data that turns out too large. A listing
         cannot show the size of a `pipe:`, of a table's images, or of compressed text."""
         before = account.read["bytes"]
-        images = 0
-        for found in read_all(files, formats, Inspector(self.path, len(files), account)):
-            images += len(getattr(found[2], "encoded", b""))
-            self._check_size(max(images, account.read["bytes"] - before))
-            yield found
+        image_bytes = 0
+        for file, name, sample in read_all(
+            files, formats, Inspector(self.path, len(files), account)
+        ):
+            image_bytes += len(getattr(sample, "encoded", b""))
+            self._check_size(max(image_bytes, account.read["bytes"] - before))
+            yield file, name, sample
 
     def _check_size(self, size: int) -> None:
         if size > self._limit:
@@ -88,7 +90,8 @@ class OwnFiles:
         The hash of local files is cached in `cache_dir` until a file's size or time changes.
         """
         files = [*self.train, *self.validation]
-        if with_names := with_names or bool(self.validation):
+        with_names = with_names or bool(self.validation)
+        if with_names:
             files.sort(key=lambda file: file.name.split("/"))
         paths = [None if file.url.startswith(PIPE) else local_path(file.url) for file in files]
         stamps = [_stamp(path) for path in paths]
@@ -113,11 +116,11 @@ class OwnFiles:
 
 
 def _limit() -> float:
-    given = os.environ.get(LIMIT) or MAX_BYTES
+    limit = os.environ.get(LIMIT) or MAX_BYTES
     with contextlib.suppress(ValueError):
-        if float(given) > 0:
-            return float(given)
-    raise SettingError(f"{LIMIT} is {given!r}; allowed: a number of bytes, as 1e10")
+        if float(limit) > 0:
+            return float(limit)
+    raise SettingError(f"{LIMIT} is {limit!r}; allowed: a number of bytes, as 1e10")
 
 
 def _size(file: File) -> int:
@@ -131,8 +134,8 @@ def _stamp(path: Path | None) -> tuple[float, int, int] | None:
     """Return a file's change time (which no program can set back), size and inode."""
     if path is None or not path.exists():
         return None
-    found = path.stat()
-    return found.st_ctime, found.st_size, found.st_ino
+    stat = path.stat()
+    return stat.st_ctime, stat.st_size, stat.st_ino
 
 
 def _content(file: File, path: Path | None) -> bytes:

@@ -1,4 +1,4 @@
-"""A line in the log every few seconds while something takes long; none for what is quick."""
+"""Logs the progress of slow work on data, such as listing or hashing files, every few seconds."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ class ProgressLog:
     def advance(self, count: int = 1) -> None:
         """Count more units as done."""
         self._done += count
-        if (now := time.monotonic()) - self._logged >= EVERY_S:
+        now = time.monotonic()
+        if now - self._logged >= EVERY_S:
             self._logged = now
             of = "" if self._total is None else f" of {self._total:,}"
             amount = f"{self._done:,}{of} {self._unit}, " if self._unit else ""

@@ -233,8 +233,9 @@ class Inspector:
             self._skip(record.name, loaded)
             return False
         self.account.read["bytes"] += record.size
-        for reason in loaded.repaired if is_first_epoch else ():
-            self.account.note("repaired", reason, record.name)
+        if is_first_epoch:
+            for reason in loaded.repaired:
+                self.account.note("repaired", reason, record.name)
         return True
 
     def nothing_read(self) -> ValueError:
@@ -243,7 +244,8 @@ class Inspector:
         return SettingError(f"{self.source} has no usable sample: {why}{self._last}")
 
     def _skip(self, name: str, error: BadSample) -> None:
-        if (key := hash(name)) in self._known:
+        key = hash(name)
+        if key in self._known:
             return
         if len(self._known) < MAX_REMEMBERED:
             self._known.add(key)
@@ -289,7 +291,8 @@ def read_all(
             for chunk in range(chunks.count):
                 for record in chunks.read(chunk, Part()):
                     progress.advance()
-                    if inspector.accept(record, loaded := attempt(record.load)):
+                    loaded = attempt(record.load)
+                    if inspector.accept(record, loaded):
                         is_empty = False
                         yield file, record.name, loaded
     if is_empty:
@@ -303,10 +306,10 @@ def wide_encoding(head: bytes) -> str | None:
     if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return "utf-16"
     # Without a byte order mark, spaces show UTF-16 by their zero byte.
-    even = head[0::2].count(0)
-    odd = head[1::2].count(0)
-    if max(even, odd) > max(4, len(head) // 16, 8 * min(even, odd)):
-        return "utf-16-le" if odd > even else "utf-16-be"
+    even_zeros = head[0::2].count(0)
+    odd_zeros = head[1::2].count(0)
+    if max(even_zeros, odd_zeros) > max(4, len(head) // 16, 8 * min(even_zeros, odd_zeros)):
+        return "utf-16-le" if odd_zeros > even_zeros else "utf-16-be"
     return None
 
 
@@ -318,7 +321,9 @@ def decode_text(content: bytes) -> tuple[str, tuple[str, ...]]:
     except UnicodeDecodeError:
         text = content.decode("utf-8-sig", "dd_lightning.cp1252")
         repaired = (NOT_UTF8,)
-    return (text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text), repaired
+    if "\r" in text:
+        text = text.replace("\r\n", "\n").replace("\r", "\n")
+    return text, repaired
 
 
 def _as_cp1252(error: UnicodeError) -> tuple[str, int]:

@@ -56,7 +56,9 @@ def paired_roles(names: Iterable[str]) -> dict[str, str]:
                 alike[*words[:at], "", *words[at + 1 :]][name] = _ALL[word]
     paired: dict[str, str] = {}
     for roles in alike.values():
-        if {TRAIN} < set(roles.values()):  # what one word holds out stays held out
+        has_train_and_other = {TRAIN} < set(roles.values())
+        if has_train_and_other:
+            # A name that another of its words has held out stays held out.
             paired |= {name: roles[name] for name in roles if paired.get(name, TRAIN) == TRAIN}
     return paired
 
@@ -65,15 +67,16 @@ def roles_of_folders(folders: Iterable[str]) -> dict[str, tuple[str | None, ...]
     """Return the role of each component of each folder's path, by `role_of_folder` or else by
     `paired_roles`. A `training/` that holds `train/` and `val/` has no role itself."""
     paths = {folder: folder.split("/") if folder else [] for folder in folders}
-    every = {name for names in paths.values() for name in names}
-    paired = paired_roles(every)
-    roles = {name: role_of_folder(name) or paired.get(name) for name in every}
-    below: defaultdict[tuple[str, ...], set[str | None]] = defaultdict(set)
+    all_names = {name for names in paths.values() for name in names}
+    paired = paired_roles(all_names)
+    roles = {name: role_of_folder(name) or paired.get(name) for name in all_names}
+    child_roles: defaultdict[tuple[str, ...], set[str | None]] = defaultdict(set)
     for names in paths.values():
         for depth in range(1, len(names)):
             if roles[names[depth - 1]] == TRAIN:
-                below[*names[:depth]].add(roles[names[depth]])
-    divided = {path for path, held in below.items() if {TRAIN} < held and None not in held}
+                child_roles[*names[:depth]].add(roles[names[depth]])
+    # These folders hold a training split and another split, and nothing else.
+    divided = {path for path, held in child_roles.items() if {TRAIN} < held and None not in held}
     return {
         folder: tuple(
             None if tuple(names[:depth]) in divided else roles[name]

@@ -58,11 +58,11 @@ def open_arrow(file: File, reading: Reading) -> Iterator[Chunks]:
             first = 0
             with damage():
                 for batch in batches:
-                    each = batch.nbytes / max(1, len(batch))
+                    row_bytes = batch.nbytes / max(1, len(batch))
                     for number, row, size in own_rows(batch.select(columns), first, owns):
-                        at = offset + int(each * (number - first))
+                        at = offset + int(row_bytes * (number - first))
                         name = f"{file.name} row {number}"
-                        done = min(1.0, (at + each) / (file.size or np.inf))
+                        done = min(1.0, (at + row_bytes) / (file.size or np.inf))
                         yield Record(name, size, done, row, reading.decode, number, at)
                     first = first + len(batch)
                     offset = offset + batch.nbytes
@@ -89,15 +89,12 @@ def own_rows(batch: Any, first: int, owns: Callable[[int], bool]) -> Iterator[tu
     step = batch_rows(batch.nbytes / max(1, len(batch)))
     for start in range(0, len(batch), step):
         piece = batch.slice(start, step)
-        if own := [at for at in range(len(piece)) if owns(first + start + at)]:
-            cells = {name: _cells(piece[name], own) for name in piece.schema.names}
-            for index, at in enumerate(own):
+        if owned := [at for at in range(len(piece)) if owns(first + start + at)]:
+            cells = {name: _cells(piece[name], owned) for name in piece.schema.names}
+            for index, at in enumerate(owned):
                 row = {name: column[index] for name, column in cells.items()}
-                yield (
-                    first + start + at,
-                    row,
-                    sum(_size(row[name]) for name in row if name != SPLIT),
-                )
+                size = sum(_size(row[name]) for name in row if name != SPLIT)
+                yield first + start + at, row, size
 
 
 def batch_rows(row_bytes: float) -> int:

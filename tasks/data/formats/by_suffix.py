@@ -43,21 +43,27 @@ def text_by_suffix(files: Sequence[File], field: str, setting: str, notes: Accou
         file for file, its_format in formats.items() if its_format in (PLAIN, JSON, PARQUET, TOKENS)
     ]
     usable = [file for file in usable if not _is_metadata(file, field)]
-    found = keep(files, usable, "no format of text", notes)
-    packed = {file.url + suffix for file in found for suffix in COMPRESSIONS}
-    once = [file for file in found if file.named or file.url not in packed]
-    found = keep(found, once, "lies unpacked beside it", notes)
-    cards = {f for f in found if formats[f] is PLAIN and not f.named and _CARD.search(f.name)}
-    if any(formats[file] is not PLAIN for file in found):
-        found = keep(found, [f for f in found if f not in cards], "describes the data", notes)
-    tokens = [file for file in found if formats[file] is TOKENS]
+    kept = keep(files, usable, "no format of text", notes)
+    packed = {file.url + suffix for file in kept for suffix in COMPRESSIONS}
+    without_copies = [file for file in kept if file.named or file.url not in packed]
+    kept = keep(kept, without_copies, "lies unpacked beside it", notes)
+    cards = {
+        file
+        for file in kept
+        if formats[file] is PLAIN and not file.named and _CARD.search(file.name)
+    }
+    if any(formats[file] is not PLAIN for file in kept):
+        kept = keep(kept, [file for file in kept if file not in cards], "describes the data", notes)
+    tokens = [file for file in kept if formats[file] is TOKENS]
     if any(role_of(file, beside_train=False) == TRAIN for file in tokens):
-        return keep(found, tokens, "text beside its token files", notes)
-    if texts := [file for file in found if file.named or formats[file] is not TOKENS]:
-        found = keep(found, texts, "binary file beside text", notes)
-    if found and not set(found) & set(data := without_side_files(files, TEXT, Account())):
-        check_left_out(data, found, setting, notes)
-    return found
+        return keep(kept, tokens, "text beside its token files", notes)
+    if texts := [file for file in kept if file.named or formats[file] is not TOKENS]:
+        kept = keep(kept, texts, "binary file beside text", notes)
+    if kept:
+        data = without_side_files(files, TEXT, Account())
+        if set(kept).isdisjoint(data):
+            check_left_out(data, kept, setting, notes)
+    return kept
 
 
 def images_by_suffix(
@@ -77,9 +83,11 @@ def images_by_suffix(
         or (file.has_suffix(".csv", ".tsv", "metadata.jsonl") and not first_rows(file, opener)[0])
     ]
     stems = {os.path.splitext(file.url)[0] for file in images}
-    beside = [f for f in files if f.has_suffix(".txt") and f.url[:-4] in stems and not tables]
-    keep(files, tables + images + beside, "no table of captions and no image", notes)
-    return tables or (images if beside else [])
+    caption_files = [
+        file for file in files if file.has_suffix(".txt") and file.url[:-4] in stems and not tables
+    ]
+    keep(files, tables + images + caption_files, "no table of captions and no image", notes)
+    return tables or (images if caption_files else [])
 
 
 def _is_metadata(file: File, field: str) -> bool:

@@ -129,18 +129,21 @@ def check_left_out(
 ) -> None:
     """Raise SettingError where the other `files` have more bytes than those that are `kept`."""
     urls = {file.url for file in kept}
-    if not (left := [file for file in files if file.url not in urls]):
+    left = [file for file in files if file.url not in urls]
+    if not left:
         return
-    ours = estimate_bytes(kept)
+    kept_bytes = estimate_bytes(kept)
     # An archive that is not much larger is what the data was unpacked from.
-    if estimate_bytes([file for file in left if file.has_suffix(*ARCHIVES)]) <= 1.5 * ours:
+    if estimate_bytes([file for file in left if file.has_suffix(*ARCHIVES)]) <= 1.5 * kept_bytes:
         left = [file for file in left if not file.has_suffix(*ARCHIVES)]
-    if (theirs := estimate_bytes(left)) > ours:
+    left_bytes = estimate_bytes(left)
+    if left_bytes > kept_bytes:
         why = "".join(f"; {line}" for line in notes.lines_of("left_out"))
         raise SettingError(
-            f"{setting} would leave out more than it keeps: {theirs:,} bytes ({_largest(left)}) "
-            f"against {ours:,} ({_largest(kept)}){why}. Name the files that you mean, by a glob or "
-            "a subfolder; unpack archives; give several formats as a mixture"
+            f"{setting} would leave out more than it keeps: {left_bytes:,} bytes "
+            f"({_largest(left)}) against {kept_bytes:,} ({_largest(kept)}){why}. Name the files "
+            "that you mean, by a glob or a subfolder; unpack archives; give several formats as a "
+            "mixture"
         )
 
 
@@ -166,12 +169,15 @@ def _inspect(
     for family in spread(list(families.values()), most):
         reason, paths = first_rows(max(family, key=lambda file: file.size or 0), opener)
         has_paths |= paths
-        for file in family if reason else ():
-            own = first_rows(file, opener)[0] if 1 < len(family) <= most else reason
-            if own and file.named:
-                raise SettingError(f"{file.name} cannot be trained on: {own}")
-            if own:
-                notes.note("left_out", own, file.name)
+        if not reason:
+            continue
+        inspects_each_file = 1 < len(family) <= most
+        for file in family:
+            fault = first_rows(file, opener)[0] if inspects_each_file else reason
+            if fault and file.named:
+                raise SettingError(f"{file.name} cannot be trained on: {fault}")
+            if fault:
+                notes.note("left_out", fault, file.name)
                 unfit.add(file.url)
     return [file for file in files if file.url not in unfit], has_paths
 
@@ -183,9 +189,10 @@ def first_rows(file: File, opener: Opener) -> tuple[str, bool]:
     with open_chunks(opener, file) as chunks:
         rows = () if chunks.is_checked else itertools.islice(chunks.read(0, Part()), INSPECTED_ROWS)
         for record in rows:
-            if not isinstance(found := attempt(record.load), Unfit):
+            loaded = attempt(record.load)
+            if not isinstance(loaded, Unfit):
                 return "", chunks.has_paths
-            reason = str(found)
+            reason = str(loaded)
         return reason, chunks.has_paths and not reason
 
 
@@ -201,28 +208,33 @@ def _winner(rivals: Mapping[Format, Rival], notes: Account) -> Rival:
     roles = by_role([file for files, _ in rivals.values() for file in files], Account())
     held_out = set(roles.validation)
     tests = set(roles.test)
-    trains = {candidate: bool(set(rivals[candidate][0]) - held_out - tests) for candidate in rivals}
+    has_training_data = {
+        candidate: bool(set(rivals[candidate][0]) - held_out - tests) for candidate in rivals
+    }
     best = max(
         rivals,
-        key=lambda candidate: (trains[candidate], sum(map(estimate_bytes, rivals[candidate]))),
+        key=lambda candidate: (
+            has_training_data[candidate],
+            sum(map(estimate_bytes, rivals[candidate])),
+        ),
     )
     kept, used = rivals[best]
     for rival, (files, _) in rivals.items():
         if rival not in (best, IMAGE):
             # A validation set may have a format of its own.
-            wanted = set() if trains[rival] or held_out & set(kept) else held_out
+            wanted = set() if has_training_data[rival] or held_out & set(kept) else held_out
             files = keep(files, [file for file in files if file not in tests], "a test set", notes)
-            own = [file for file in files if file.named or file in wanted]
-            kept = kept + keep(files, own, f"most of the data is {best.name}", notes)
+            also_kept = [file for file in files if file.named or file in wanted]
+            kept = kept + keep(files, also_kept, f"most of the data is {best.name}", notes)
     return kept, used + list(tests - set(kept))
 
 
 def _nothing(files: Sequence[File], kind: str, setting: str, notes: Account) -> SettingError:
     suffixes = [
-        s
+        suffix
         for candidate in FORMATS
         if kind in candidate.kinds and candidate is not IMAGE
-        for s in candidate.suffixes
+        for suffix in candidate.suffixes
     ]
     what, more = {
         TEXT: (TEXT, f"text and JSON also as {', '.join(COMPRESSIONS)}"),

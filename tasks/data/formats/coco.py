@@ -54,16 +54,19 @@ def coco_rows(blocks: Iterable[bytes]) -> Iterator[tuple[Row, int]]:
     captions = defaultdict(list)
     size = len(content)
     with damage_as("damaged COCO captions", ValueError, KeyError, TypeError, AttributeError):
-        whole = json.loads(
+        document = json.loads(
             content, object_hook=lambda entry: {k: entry[k] for k in _KEPT & set(entry)}
         )
         del content
-        for note in whole.pop("annotations", ()):
-            captions[note["image_id"]].append(note.get("caption"))
-        for image in whole["images"]:
+        for annotation in document.pop("annotations", ()):
+            captions[annotation["image_id"]].append(annotation.get("caption"))
+        for image in document["images"]:
             names = (image.get(key) for key in ("filepath", "filename", "file_name"))
-            own = [sentence["raw"] for sentence in image.get("sentences", ())] or captions[
-                image.get("id")
-            ]
-            row = {"image": "/".join(filter(None, names)), "caption": own, SPLIT: image.get(SPLIT)}
-            yield row, size // len(whole["images"])
+            sentences = [sentence["raw"] for sentence in image.get("sentences", ())]
+            texts = sentences or captions[image.get("id")]
+            row = {
+                "image": "/".join(filter(None, names)),
+                "caption": texts,
+                SPLIT: image.get(SPLIT),
+            }
+            yield row, size // len(document["images"])

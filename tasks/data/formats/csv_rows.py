@@ -1,4 +1,4 @@
-"""Tables as people save them: CSV with any usual delimiter, or TSV."""
+"""Reads CSV and TSV files, guessing their encoding, their delimiter and the line of the header."""
 
 from __future__ import annotations
 
@@ -74,11 +74,11 @@ def _table_rows(text: IO[str], reading: Reading) -> tuple[int, Iterator[list[str
     if _FLICKR.match(first):
         lines = itertools.chain(["image\tcaption", first], text)
         return 0, (_FLICKR.sub(r"\1\t", line).split("\t", 1) for line in lines)
-    told = _SEPARATOR.fullmatch(first)
-    head = [text.readline(MAX_HEADER) if told else first]
+    declared = _SEPARATOR.fullmatch(first)
+    head = [text.readline(MAX_HEADER) if declared else first]
     head += itertools.islice(text, MAX_TITLE_LINES)
     # A table of one column has no delimiter, so that a comma in its text needs no quotes.
-    delimiters = [told[1] if told else max("\0\t,;|", key=line.count) for line in head]
+    delimiters = [declared[1] if declared else max("\0\t,;|", key=line.count) for line in head]
     above = _header_line(head, delimiters, reading)
     return above, _csv_rows(head[above:], text, delimiters[above])
 
@@ -88,20 +88,20 @@ def _header_line(head: list[str], delimiters: list[str], reading: Reading) -> in
 
     A single such name may also be a cell of the data, so it counts only below narrower lines.
     """
-    best = 0
-    most = 0
+    best_line = 0
+    most_needed = 0
     widest = 0
     for number, (line, delimiter) in enumerate(zip(head, delimiters, strict=True)):
         cells = next(_csv_rows([line[:MAX_HEADER]], io.StringIO(), delimiter), [])
         names = [cell.strip() for cell in cells if cell.strip()]
         with suppress(UnfitFile):
             needed = len(reading.columns(names))
-            is_below_title = widest < max(2, len(names)) or (needed > 1 and not most)
-            if needed > most and is_below_title:
-                best = number
-                most = needed
+            is_below_title = widest < max(2, len(names)) or (needed > 1 and not most_needed)
+            if needed > most_needed and is_below_title:
+                best_line = number
+                most_needed = needed
         widest = max(widest, len(names))
-    return best
+    return best_line
 
 
 def _csv_rows(first: list[str], text: IO[str], delimiter: str) -> Iterator[list[str]]:
@@ -125,6 +125,7 @@ def _csv_rows(first: list[str], text: IO[str], delimiter: str) -> Iterator[list[
             except StopIteration:
                 return
             except csv.Error:
+                # Put back the lines that the open quote swallowed, and parse its line leniently.
                 waiting.extendleft(reversed(taken[1:]))
                 line = taken[0].rstrip("\r\n")
                 is_split = delimiter == "\t" or len(line) > MAX_CELL

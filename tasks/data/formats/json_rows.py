@@ -74,10 +74,10 @@ def parse_row(line: bytes) -> tuple[Row, tuple[str, ...]]:
     except (ValueError, RecursionError) as error:
         raise BadSample("no JSON", error) from None
     if _SURROGATE.search(text):  # half of a pair stops a tokenizer
-        whole = json.loads(json.dumps(row, ensure_ascii=False).encode(errors="replace"))
-        if whole != row:
+        mended = json.loads(json.dumps(row, ensure_ascii=False).encode(errors="replace"))
+        if mended != row:
             repaired += ("half a character",)
-        row = whole
+        row = mended
     return row if isinstance(row, dict) else {}, repaired
 
 
@@ -117,12 +117,12 @@ def _elements(blocks: Iterable[bytes]) -> Iterator[bytes]:
         try:
             end = parse(text, at)[1]
         except (ValueError, RecursionError) as error:  # it may go on in the next blocks
-            begun = text[at:]
-            if len(begun) > MAX_ROW_BYTES:
+            incomplete = text[at:]
+            if len(incomplete) > MAX_ROW_BYTES:
                 raise BadFile("no JSON, or too long a row", error) from None
-            if not (more := "".join(itertools.islice(texts, 1 + len(begun) // BLOCK_BYTES))):
+            if not (more := "".join(itertools.islice(texts, 1 + len(incomplete) // BLOCK_BYTES))):
                 raise BadFile("no JSON, or cut off", error) from None
-            text = begun + more
+            text = incomplete + more
             at = 0
         else:
             yield text[at:end].encode(errors="surrogateescape")
@@ -130,18 +130,18 @@ def _elements(blocks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _lines(blocks: Iterable[bytes]) -> Iterator[bytes]:
-    begun = bytearray()
+    incomplete = bytearray()
     for block in blocks:
         start = 0
         while (end := block.find(b"\n", start) + 1) > 0:
-            yield bytes(begun) + block[start:end] if begun else block[start:end]
-            begun.clear()
+            yield bytes(incomplete) + block[start:end] if incomplete else block[start:end]
+            incomplete.clear()
             start = end
-        begun += block[start:]
-        if len(begun) > MAX_ROW_BYTES:
+        incomplete += block[start:]
+        if len(incomplete) > MAX_ROW_BYTES:
             raise BadFile("too long a line", f"more than {MAX_ROW_BYTES:,} bytes")
-    if begun:
-        yield bytes(begun)
+    if incomplete:
+        yield bytes(incomplete)
 
 
 def _line_start(stream: IO[bytes], offset: int, size: int) -> int:

@@ -72,27 +72,31 @@ def open_parquet(file: File, reading: Reading) -> Iterator[Chunks]:
         firsts = [0, *itertools.accumulate(counts)]
 
         def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
-            # Dealt rows are a fair sample of a sorted group; the sequential order has ranges.
-            own = (Part() if file.pieces else part).of(counts[chunk])
-            own = range(firsts[chunk] + own.start, firsts[chunk] + own.stop)
+            # With shuffling, every reader takes scattered rows of the whole group, which are a fair
+            # sample even if it is sorted. In sequential order, each reader takes a range of rows.
+            is_shuffled = bool(file.pieces)
+            in_group = (Part() if is_shuffled else part).of(counts[chunk])
             first = firsts[chunk]
-            owns = part.owns() if file.pieces else own.__contains__
-            # A dictionary hides the size of images that repeat.
+            span = range(first + in_group.start, first + in_group.stop)
+            owns = part.owns() if is_shuffled else span.__contains__
+            # Dictionary encoding hides the size of images that repeat, so few are read at once.
             rows = min(batch_rows(row_bytes[chunk]), 8 if reading.image_path else PAGE_ROWS)
             with damage():
                 table = parquet.ParquetFile(source, **options)
-                for batch in (
-                    table.iter_batches(rows, [chunk], columns, use_threads=False) if own else ()
-                ):
+                if not span:
+                    return
+                for batch in table.iter_batches(rows, [chunk], columns, use_threads=False):
                     for number, row, size in own_rows(batch, first, owns):
                         name = f"{file.name} row {number}"
-                        done = (number + 1 - own.start) / len(own)
+                        done = (number + 1 - span.start) / len(span)
                         yield Record(name, size, done, row, reading.decode, number)
-                    if (first := first + len(batch)) >= own.stop:
+                    first += len(batch)
+                    if first >= span.stop:
                         return
 
         pages = (
-            each * min(PAGE_ROWS, count) for each, count in zip(row_bytes, counts, strict=True)
+            mean_bytes * min(PAGE_ROWS, count)
+            for mean_bytes, count in zip(row_bytes, counts, strict=True)
         )
         chunks = Chunks(len(groups), read, "group", int(PAGE_COPIES * max(pages, default=0)))
         yield with_schema(chunks, schema, columns, reading)

@@ -54,10 +54,10 @@ def _passages(blocks: Iterable[bytes], limit: int) -> Iterator[bytes]:
         waiting += block
         while len(waiting) > limit:
             for mark in (b"\n\r\n", b"\n\n", b"\n", b" "):
-                if (found := waiting.rfind(mark, limit // 2, limit)) >= 0:
-                    end = found + len(mark)
+                if (mark_at := waiting.rfind(mark, limit // 2, limit)) >= 0:
+                    end = mark_at + len(mark)
                     break
-            else:
+            else:  # There is no space: cut between two characters of UTF-8.
                 end = limit - 3 + _to_character(waiting[limit - 3 : limit])
             yield bytes(waiting[:end])
             del waiting[:end]

@@ -111,7 +111,9 @@ def peek(stream: IO[bytes]) -> bytes:
 
 def chunk_count(file: File, size: int, reading: Reading) -> int:
     """Return the number of chunks into which a seekable file is cut."""
-    return max(1, min(file.pieces, size // 2**15), -(-size // reading.chunk_bytes))
+    for_shuffling = min(file.pieces, size // 2**15)  # no chunk is made smaller than 32 KiB
+    for_size_limit = -(-size // reading.chunk_bytes)  # rounded up
+    return max(1, for_shuffling, for_size_limit)
 
 
 def ranged(
@@ -133,9 +135,10 @@ def ranged(
     count = chunk_count(file, size, reading)
 
     def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
-        whole = Part().share(chunk, count).of(size)
-        own = part.of(len(whole))
-        end, start = (border(stream, whole.start + at, size) for at in (own.stop, own.start))
+        chunk_range = Part().share(chunk, count).of(size)
+        in_chunk = part.of(len(chunk_range))
+        end = border(stream, chunk_range.start + in_chunk.stop, size)
+        start = border(stream, chunk_range.start + in_chunk.start, size)
         offset = start
         for content in cut(_blocks(stream, start, end)):
             name = f"{file.name} at byte {offset}" if len(content) < size else file.name
@@ -159,8 +162,8 @@ def _blocks(stream: IO[bytes], start: int, end: int, count: int = 2**14) -> Iter
 def line_start(stream: IO[bytes], offset: int, limit: int) -> int | None:
     """Return where the first line begins from `offset` to `limit`; None if none does."""
     for block in _blocks(stream, offset - 1, limit, 512):
-        if (found := block.find(b"\n")) >= 0:
-            return offset + found
+        if (newline := block.find(b"\n")) >= 0:
+            return offset + newline
         offset += len(block)
     return None
 
@@ -252,7 +255,11 @@ def _zstd(zstandard: ModuleType, stream: IO[bytes]) -> Iterator[bytes]:
                 frame = frame or decompressor.decompressobj()
                 if block := frame.decompress(packed):
                     yield block
-                packed, frame = (frame.unused_data, None) if frame.eof else (b"", frame)
+                if frame.eof:  # What is left belongs to the next frame.
+                    packed = frame.unused_data
+                    frame = None
+                else:
+                    packed = b""
     if frame is not None:
         raise BadFile("damaged or cut off", "it ends within a frame")
 

@@ -13,6 +13,7 @@ from dd_lightning.tasks.data.files import (
 )
 from dd_lightning.tasks.data.records import (
     Chunks,
+    Part,
     Record,
 )
 
@@ -52,7 +53,12 @@ class Format:
 @contextmanager
 def _open_image(file: File, reading: Reading) -> Iterator[Chunks]:
     record = Record(file.name, 0, 1.0, file, reading.decode)
-    yield Chunks(1, lambda chunk, part, offset=0: iter([record] * part.owns()(0)), is_checked=True)
+
+    def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
+        owns = part.owns()
+        return iter([record] if owns(0) else [])
+
+    yield Chunks(1, read, is_checked=True)
 
 
 PLAIN = Format("plain text", (".txt", ".md", ".text", ".raw"), (TEXT,), open_plain, True)
@@ -79,14 +85,14 @@ def format_of(file: File, kind: str) -> Format | None:
     A file of no known suffix that the user has named is plain text, or a tar of images.
     """
     stem, dot, suffix = file.name.lower().rpartition(".")
-    found = _BY_SUFFIX.get(dot + suffix) or _BY_SUFFIX.get(f"{stem[stem.rfind('.') :]}.{suffix}")
+    by_name = _BY_SUFFIX.get(dot + suffix) or _BY_SUFFIX.get(f"{stem[stem.rfind('.') :]}.{suffix}")
     if kind == TEXT:
-        if found is None and file.named and not (dot and suffix.isalpha()):
+        if by_name is None and file.named and not (dot and suffix.isalpha()):
             return PLAIN
     elif file.url.startswith(PIPE):
         return TAR
     elif file.has_suffix(*_TABLES_AS_TEXT) or (file.named and suffix == "txt"):
-        found = None if ".lemma." in file.name else CSV
-    elif file.named and found in (None, PLAIN, TOKENS) and suffix != "zip":
+        by_name = None if ".lemma." in file.name else CSV
+    elif file.named and by_name in (None, PLAIN, TOKENS) and suffix != "zip":
         return TAR
-    return found if found is not None and kind in found.kinds else None
+    return by_name if by_name is not None and kind in by_name.kinds else None

@@ -57,6 +57,7 @@ def open_tar(file: File, reading: Reading) -> Iterator[Chunks]:
                     yield Record(name, size, done, fields, reading.decode, number, offset + at)
 
         expect(stream, BLOCK_BYTES)
+        # Only an uncompressed tar, which has this magic in its header, can be entered midway.
         can_jump = stream.seekable() and stream.peek(512)[257:262] == b"ustar"  # type: ignore[attr-defined]
         yield Chunks(1, read, "stream", can_jump=can_jump)
 
@@ -97,10 +98,12 @@ def _samples(stream: IO[bytes]) -> Iterator[tuple[str, Fields, int]]:
         for name, content, offset in _members(stream):
             folder, slash, base = name.rpartition("/")
             stem, _, field = base.partition(".")
-            if fields and (folder + slash + stem != key or field.lower() in fields):
+            begins_sample = folder + slash + stem != key or field.lower() in fields
+            if fields and begins_sample:
                 yield key, fields, start
                 fields = {}
-            start = start if fields else offset
+            if not fields:
+                start = offset
             key = folder + slash + stem
             fields[field.lower()] = content
     except BadFile as error:

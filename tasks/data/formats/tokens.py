@@ -52,15 +52,16 @@ def open_tokens(file: File, reading: Reading) -> Iterator[Chunks]:
         at_once = REQUEST_BYTES // width
 
         def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
-            whole = Part().share(chunk, count).of(length)
-            own = whole[part.of(len(whole)).start : part.of(len(whole)).stop]
-            for first in own[::at_once]:
-                size = min(at_once, own.stop - first) * width
+            chunk_range = Part().share(chunk, count).of(length)
+            in_chunk = part.of(len(chunk_range))
+            span = chunk_range[in_chunk.start : in_chunk.stop]
+            for first in span[::at_once]:
+                size = min(at_once, span.stop - first) * width
                 block = np.frombuffer(read_at(stream, header + first * width, size), dtype)
                 for at in range(0, len(block), TOKEN_RUN):
                     ids = block[at : at + TOKEN_RUN]
                     name = f"{file.name} at token {first + at}"
-                    done = (first + at + len(ids) - own.start) / len(own)
+                    done = (first + at + len(ids) - span.start) / len(span)
                     yield Record(name, ids.nbytes, done, ids, reading.decode)
 
         yield Chunks(count, read, is_checked=True)
@@ -82,8 +83,8 @@ def _layout(file: File, stream: IO[bytes], reading: Reading) -> tuple[np.dtype[A
         return dtype, stream.tell()
     if (magic := int.from_bytes(head[:4], "little")) in _HEADERS:
         return np.dtype(_HEADERS[magic]), 1024
-    told = _told_dtype(file) or reading.token_dtype
-    return np.dtype(told or _raw_dtype(_without_padding(head, stream), reading.vocabulary)), 0
+    declared = _told_dtype(file) or reading.token_dtype
+    return np.dtype(declared or _raw_dtype(_without_padding(head, stream), reading.vocabulary)), 0
 
 
 def _told_dtype(file: File) -> str | None:
@@ -92,8 +93,8 @@ def _told_dtype(file: File) -> str | None:
         head = _head(file.url.removesuffix(".bin") + ".idx", 18)
         return _MEGATRON.get(head[-1]) if head.startswith(b"MMIDIDX") else None
     if file.url.endswith(".ds"):  # its first line is `tokenizer|bytes of an id`
-        told = re.match(rb".*\|([24])\s", _head(file.url + ".metadata", 1024))
-        return f"<u{told[1].decode()}" if told else None
+        match = re.match(rb".*\|([24])\s", _head(file.url + ".metadata", 1024))
+        return f"<u{match[1].decode()}" if match else None
     return None
 
 
