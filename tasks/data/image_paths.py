@@ -46,7 +46,7 @@ class ImageFinder:
         path = cell.strip()
         if max(map(len, path.split("/"))) > 255 or len(path) > 4000:  # the file system's limits
             raise BadSample("no image", f"a string that is no path: {path[:20]}...")
-        # Hazard: a row of data must never make us fetch a URL or run a command.
+        # A row of data must never make us fetch a URL or run a command.
         if is_url(path) or path.startswith(PIPE) or "\0" in path:
             raise BadSample("an address, no path", "download the images first, as with img2dataset")
         if not os.path.exists(f"{self._beside}/{path}"):  # as Windows writes it

@@ -67,9 +67,8 @@ class OwnFiles:
         cannot show the size of a `pipe:`, of a table's images, or of compressed text."""
         before = account.read["bytes"]
         image_bytes = 0
-        for file, name, sample in read_all(
-            files, formats, Inspector(self.path, len(files), account)
-        ):
+        inspector = Inspector(self.path, len(files), account)
+        for file, name, sample in read_all(files, formats, inspector):
             image_bytes += len(getattr(sample, "encoded", b""))
             self._check_size(max(image_bytes, account.read["bytes"] - before))
             yield file, name, sample

@@ -88,16 +88,16 @@ class TextFormats:
     def select_by_suffix(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
         """Select files as 0.2.0 did, or with `select` if that finds none."""
         notes = Account()
-        if found := text_by_suffix(files, self.field, setting, notes):
+        if selected := text_by_suffix(files, self.field, setting, notes):
             account.add(notes)
-        return found or self.select(files, setting, account)
+        return selected or self.select(files, setting, account)
 
     def __call__(self, file: File) -> AbstractContextManager[Chunks]:
-        found = format_of(file, TEXT) or PLAIN
+        file_format = format_of(file, TEXT) or PLAIN
         decoders: dict[Any, Callable[[Any], Text]] = {PLAIN: _from_plain, TOKENS: Text}
-        decode = decoders.get(found) or partial(self._from_row, file)
+        decode = decoders.get(file_format) or partial(self._from_row, file)
         options = (CHUNK_BYTES, self.passage_bytes, self.token_dtype, self.vocabulary)
-        return found.open(file, Reading(decode, self._columns, None, *options))
+        return file_format.open(file, Reading(decode, self._columns, None, *options))
 
     def _main_column(self, names: Collection[str]) -> str | None:
         """Return the column of the text or of token ids, as spelled; None for a conversation."""
@@ -111,9 +111,10 @@ class TextFormats:
         return next((spelled[name] for name in ID_COLUMNS if name in spelled), None)
 
     def _columns(self, names: Sequence[str]) -> list[str]:
+        """Select the columns to fetch from a table. Raises UnfitFile if none holds the text."""
         if main := self._main_column(names):
-            beside = ("labels", "attention_mask", *_MASKS, *BESIDE_TURNS)
-            wanted = [main, *(beside if main != "text" else ())]
+            companions = ("labels", "attention_mask", *_MASKS, *BESIDE_TURNS)
+            wanted = [main] if main == "text" else [main, *companions]
         elif self.field == "text" and (wanted := conversation_columns(names)):
             wanted += _IMAGES
         else:
@@ -123,8 +124,8 @@ class TextFormats:
                 "task.data.text_field",
             )
         spelled = spellings(names)
-        found = (spelled.get(name, name) for name in (*wanted, SPLIT))
-        return [name for name in dict.fromkeys(found) if name in names]
+        as_spelled = (spelled.get(name, name) for name in (*wanted, SPLIT))
+        return [name for name in dict.fromkeys(as_spelled) if name in names]
 
     def _from_row(self, file: File, row: Row) -> Text:
         main = self._main_column(row)
@@ -158,28 +159,30 @@ def _from_ids(cell: Any, row: Row) -> Text:
     """Make a `Text` of a pre-tokenized row, dropping its padding and keeping its labels."""
     if not len(cell):
         raise Unused("empty")
-    if (ids := _integers(cell)) is None:
+    ids = _integers(cell)
+    if ids is None:
         raise Unfit("no string", "a list, but neither of turns nor of token ids")
 
-    def beside(name: str, default: np.ndarray) -> np.ndarray:
-        found = _integers(row.get(name))
-        return found if found is not None and found.shape == ids.shape else default
+    def per_token(column: str, default: np.ndarray) -> np.ndarray:
+        """Return a column that has one integer for each token, or else `default`."""
+        values = _integers(row.get(column))
+        return values if values is not None and values.shape == ids.shape else default
 
     ones = np.ones_like(ids)
-    is_real = beside("attention_mask", ones) != 0
-    has_loss = beside("labels", ids) != IGNORED
+    is_real = per_token("attention_mask", ones) != 0
+    has_loss = per_token("labels", ids) != IGNORED
     for name in _MASKS:
-        has_loss &= beside(name, ones) != 0
+        has_loss &= per_token(name, ones) != 0
     labels = None if has_loss[is_real].all() else np.where(has_loss, ids, IGNORED)[is_real]
     return Text(ids[is_real], labels=labels)
 
 
 def _integers(cell: Any) -> np.ndarray | None:
     try:
-        found = np.asarray(cell)
+        array = np.asarray(cell)
     except ValueError:  # ragged
         return None
-    return found.astype(np.int64) if found.ndim == 1 and found.dtype.kind in "iub" else None
+    return array.astype(np.int64) if array.ndim == 1 and array.dtype.kind in "iub" else None
 
 
 def _from_plain(content: bytes) -> Text:

@@ -1,6 +1,8 @@
-"""Single tries over HTTP, by urllib: it follows `http_proxy`, bounds every wait for a byte but not
-a whole download, tells one status from another, and works in a forked loader process. fsspec's
-client does none of these. `fetch.py` decides when to try again.
+"""HTTP requests and range downloads for remote data, each tried once. `fetch.py` retries them.
+
+They use urllib, which follows `http_proxy`, bounds every wait for a byte but not a whole download,
+tells one status from another, and works in a forked loader process. fsspec's client does none of
+these.
 """
 
 from __future__ import annotations
@@ -79,16 +81,20 @@ def request(
     login, _, host = parts.netloc.rpartition("@")
     path, query = (quote(part, safe=_URL_CHARACTERS) for part in (parts.path, parts.query))
     bare = parts._replace(netloc=host, path=path, query=query).geturl()
-    asked = urllib.request.Request(bare, method=method, headers={"User-Agent": "dd-lightning"})
-    private = dict(headers or fsspec.config.conf.get(parts.scheme, {}).get("headers", {}))
+    http_request = urllib.request.Request(
+        bare, method=method, headers={"User-Agent": "dd-lightning"}
+    )
+    secret_headers = dict(headers or fsspec.config.conf.get(parts.scheme, {}).get("headers", {}))
     if login:
-        private["Authorization"] = f"Basic {base64.b64encode(unquote(login).encode()).decode()}"
-    for name, value in private.items():
-        asked.add_unredirected_header(name, value)
+        secret_headers["Authorization"] = (
+            f"Basic {base64.b64encode(unquote(login).encode()).decode()}"
+        )
+    for name, value in secret_headers.items():
+        http_request.add_unredirected_header(name, value)
     if start is not None:
-        asked.add_header("Range", f"bytes={start}-{'' if end is None else end - 1}")
+        http_request.add_header("Range", f"bytes={start}-{'' if end is None else end - 1}")
     try:  # a new opener each time: it reads the proxies from the environment
-        return urllib.request.build_opener(_Redirects).open(asked, timeout=timeout_s)
+        return urllib.request.build_opener(_Redirects).open(http_request, timeout=timeout_s)
     except urllib.error.HTTPError as error:
         if error.code == 416:  # `start` is the end of the file
             return error
@@ -107,8 +113,8 @@ def is_refused_by_proxy(error: object) -> bool:
 
     urllib and httpx give its status only as text.
     """
-    said = f"{type(error).__name__}: {error}"
-    status = re.search(r"(?:Tunnel connection failed|ProxyError): (\d{3})|HTTP (407)", said)
+    message = f"{type(error).__name__}: {error}"
+    status = re.search(r"(?:Tunnel connection failed|ProxyError): (\d{3})|HTTP (407)", message)
     return status is not None and int(status[1] or status[2]) in DENIED
 
 
@@ -121,8 +127,10 @@ def info(url: str, timeout_s: float) -> dict[str, Any]:
             raise
         response = request(url, timeout_s)
     with response:
-        found = {name: response.headers[name] for name in ("ETag", "Content-MD5", "Last-Modified")}
-        return {**found, "size": _size(response)}
+        version_headers = {
+            name: response.headers[name] for name in ("ETag", "Content-MD5", "Last-Modified")
+        }
+        return {**version_headers, "size": _size(response)}
 
 
 def links(folder: str, timeout_s: float) -> list[str]:
@@ -130,8 +138,8 @@ def links(folder: str, timeout_s: float) -> list[str]:
     with request(folder, timeout_s) as response:
         is_page = response.headers.get_content_type() == "text/html"
         page = response.read().decode(errors="replace") if is_page else ""
-    found = {urljoin(folder, html.unescape(link)) for link in _LINK.findall(page)}
-    return sorted(url for url in found if url.startswith(folder) and url != folder)
+    urls = {urljoin(folder, html.unescape(link)) for link in _LINK.findall(page)}
+    return sorted(url for url in urls if url.startswith(folder) and url != folder)
 
 
 class Download:
@@ -204,9 +212,9 @@ class Download:
         self.close()
         response = request(self._url, self._timeout_s, "GET", position, end, self._headers)
         self._response = response
-        self._ranges = response.status != 200
+        self._ranges = response.status != 200  # With 200, the server sends the whole file.
         self._position, self._end = (position, end) if self._ranges else (0, None)
-        if response.status == 416:
+        if response.status == 416:  # "Range Not Satisfiable": `position` is the end of the file.
             self._size = position
             return
         version = (_size(response), response.headers["ETag"])
@@ -227,16 +235,16 @@ class Download:
 
 
 def _size(response: HTTPResponse) -> int | None:
-    whole = response.headers["Content-Range" if response.status == 206 else "Content-Length"]
-    told = (whole or "").rpartition("/")[2]
-    return int(told) if told.isdecimal() else None
+    header = response.headers["Content-Range" if response.status == 206 else "Content-Length"]
+    total = (header or "").rpartition("/")[2]
+    return int(total) if total.isdecimal() else None
 
 
 def _failure(error: urllib.error.HTTPError) -> Exception:
     status = f"HTTP {error.code} {error.reason}"
     if error.code in PASSING or (error.code >= 500 and error.code != 501):
-        asked = error.headers["Retry-After"] or ""
-        return Unavailable(status, float(asked) if asked.isdecimal() else 0.0)
+        retry_after = error.headers["Retry-After"] or ""
+        return Unavailable(status, float(retry_after) if retry_after.isdecimal() else 0.0)
     if error.code in (404, 410):
         return FileNotFoundError(status)
     return PermissionError(status) if error.code in DENIED else Refused(status)

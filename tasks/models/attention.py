@@ -40,7 +40,8 @@ def use_kernel(name: str, network: Any) -> None:
             )
         before = network.config._attn_implementation
         network.set_attn_implementation(name)
-        if network.config._attn_implementation == before != name:
+        is_unchanged = network.config._attn_implementation == before
+        if is_unchanged and before != name:
             raise ValueError("the model cannot change its kernel")
     except (ImportError, ValueError) as error:
         reason = " ".join(str(error).split()).rstrip(".")

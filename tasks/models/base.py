@@ -69,8 +69,9 @@ class PretrainingModule(pl.LightningModule):
         self.optimizer_config = build_config(OptimizerConfig, "optimizer", optimizer or {})
         self._tf32 = check_flag("tf32", tf32)
         self._matmul_precision: str | None = None  # of the process, before the fit
-        self._of_step: dict[str, Any] = {}  # logged with the batch that has made the step
-        self._for_training: list[Callable[[nn.Module], None]] = []  # before the first fit
+        self._of_step: dict[str, Any] = {}  # a step's metrics, logged when its batch ends
+        # Changes to the network that only training needs. They are applied once, in this order.
+        self._for_training: list[Callable[[nn.Module], None]] = []
         self._for_training.append(autocast_experts)
         if attention is not None:
             self._for_training.append(functools.partial(use_kernel, check_kernel(attention)))
@@ -219,11 +220,11 @@ class PretrainingModule(pl.LightningModule):
     def on_train_batch_end(self, outputs: Any, batch: Batch, batch_index: int) -> None:
         self._speed.end_batch()
         trainer = self.trainer
-        of_step = self._of_step
+        step_metrics = self._of_step
         self._of_step = {}
-        if of_step:
+        if step_metrics:
             rates = self._speed.report(trainer.world_size)
-            self.log_dict(rates | of_step, batch_size=1)
+            self.log_dict(rates | step_metrics, batch_size=1)
             is_learner = hasattr(trainer.strategy, "identity")
             if "mfu" in rates and is_learner and trainer.is_global_zero:
                 write_mfu(Path(trainer.default_root_dir), rates["mfu"])

@@ -82,12 +82,12 @@ def shard(
     for unit in (*blocks_of(empty), empty):
         fully_shard(unit, mesh=mesh, mp_policy=gathering_policy(unit, precision))
     empty.to_empty(device=device)
-    for name, own in empty.named_parameters():
-        assert isinstance(own, DTensor)
-        value = torch.empty(own.shape, dtype=own.dtype, device=device)
+    for name, parameter in empty.named_parameters():
+        assert isinstance(parameter, DTensor)
+        value = torch.empty(parameter.shape, dtype=parameter.dtype, device=device)
         if whole is not None:
             value.copy_(whole.get_parameter(name))
-        own.copy_(distribute_tensor(value, mesh, own.placements, src_data_rank=0))
+        parameter.copy_(distribute_tensor(value, mesh, parameter.placements, src_data_rank=0))
     for name, buffer in empty.named_buffers():
         if whole is not None:
             buffer.copy_(whole.get_buffer(name))

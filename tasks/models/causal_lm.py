@@ -42,11 +42,11 @@ def with_perplexity(means: dict[str, float]) -> dict[str, float]:
 
 def check_length(config: Any, length: int, setting: str) -> None:
     """Raise ValueError if a model has fewer positions than a sequence has tokens."""
-    most = getattr(config.get_text_config(), "max_position_embeddings", None)
-    if most is not None and 0 < most < length:
+    max_positions = getattr(config.get_text_config(), "max_position_embeddings", None)
+    if max_positions is not None and 0 < max_positions < length:
         raise SettingError(
-            f"a sequence has {length} tokens, but the model has {most} positions; lower {setting}, "
-            "or raise them with +task.module.config.max_position_embeddings."
+            f"a sequence has {length} tokens, but the model has {max_positions} positions; lower "
+            f"{setting}, or raise them with +task.module.config.max_position_embeddings."
         )
 
 
@@ -143,7 +143,8 @@ class CausalLMModule(PretrainingModule):
         return loss
 
     def measure(self, batch: Batch) -> Sums:
-        return {"val_loss": self._predict(batch)[:2]}
+        prediction = self._predict(batch)
+        return {"val_loss": (prediction.total, prediction.tokens)}
 
     def has_fixed_cost(self, batch: Batch) -> bool:
         return "position_ids" not in batch  # which packed conversations have
@@ -178,6 +179,7 @@ def _separates_documents(network: Any) -> bool:
 
     Recurrent layers and some older models accept the positions, but still see across documents.
     """
+    # Both rows pack two documents of two tokens, and differ only in the first document.
     ids = torch.tensor([[5, 6, 9, 10], [7, 8, 9, 10]], device=network.device)
     positions = ids.new_tensor([[0, 1, 0, 1]] * 2)
     logits = network.eval()(input_ids=ids, position_ids=positions, use_cache=False).logits

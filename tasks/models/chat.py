@@ -117,12 +117,12 @@ class ConversationEncoder:
         from jinja2 import TemplateError
 
         parts = [_parts(message) for message in messages]
-        images = sum(part["type"] == "image" for own in parts for part in own)
+        images = sum(part["type"] == "image" for message_parts in parts for part in message_parts)
         if images and not self._image_tokens:
             raise ValueError("a conversation has an image, which needs task=vlm")
         joined = [
-            {**self._adapted(message), "content": "".join(map(_as_text, own))}
-            for message, own in zip(messages, parts, strict=True)
+            {**self._adapted(message), "content": "".join(map(_as_text, message_parts))}
+            for message, message_parts in zip(messages, parts, strict=True)
         ]
         try:
             ids, labels = self._labelled(joined)
@@ -141,8 +141,8 @@ class ConversationEncoder:
         _, answer, rest = text.partition(_STAND_IN["content"])
         if not answer:
             raise ValueError("the chat template does not print the answers")
-        found = self._special.match(rest.strip() or self._opening("user"))
-        return self._tokenizer.convert_tokens_to_ids(found[1]) if found else None
+        match = self._special.match(rest.strip() or self._opening("user"))
+        return self._tokenizer.convert_tokens_to_ids(match[1]) if match else None
 
     def stop_after_answers(self, generation_config: Any) -> None:
         """Make `generate` stop where an answer ends, beside where it stops already."""
@@ -159,6 +159,7 @@ class ConversationEncoder:
 
     @cached_property
     def _special(self) -> re.Pattern[str]:
+        """A pattern for one special token after any white space. Longer tokens are tried first."""
         tokens = [
             token.content
             for token in self._tokenizer.added_tokens_decoder.values()
@@ -190,7 +191,8 @@ class ConversationEncoder:
         """Give a turn's calls and reasoning the form in which the template reads them."""
         if (calls := message.get("tool_calls")) and self._takes_arguments_as_text:
             message = {**message, "tool_calls": [_with_text_arguments(call) for call in calls]}
-        if not (texts := [str(message[key]) for key in REASONING if message.get(key)]):
+        texts = [str(message[key]) for key in REASONING if message.get(key)]
+        if not texts:
             return message
         reasoning = "\n".join(dict.fromkeys(texts))
         return _without(message, *REASONING) | dict.fromkeys(self._reasoning_keys, reasoning)
@@ -205,8 +207,8 @@ class ConversationEncoder:
         Some templates, such as GLM's, have no other mark for the end of an answer.
         """
         text = self._probe([_QUESTION, _STAND_IN, _QUESTION | {"role": role}])
-        found = self._special.match(text.partition(_STAND_IN["content"])[2])
-        return found[1] if found else ""
+        match = self._special.match(text.partition(_STAND_IN["content"])[2])
+        return match[1] if match else ""
 
     def _probe(self, messages: Messages, prompts: bool = False) -> str:
         """Render a conversation that we have made up; "" if the template refuses it."""
@@ -229,6 +231,7 @@ class ConversationEncoder:
         )
 
     def _labelled(self, messages: Messages) -> tuple[list[int], list[int]]:
+        """Tokenize the rendered conversation, and return its ids and the labels of its answers."""
         if not getattr(self._tokenizer, "is_fast", False):
             raise SettingError(
                 "the data has conversations, but the tokenizer does not tell where its tokens are "
@@ -262,11 +265,12 @@ class ConversationEncoder:
             # Some templates print a tool's result only after its call: a stand-in removes both.
             messages, text = self._beginning(messages[: turn + 1], text) or (messages, text)
         stand_in = _STAND_IN | {"tools": messages[turn].get("tools", ())}
-        other = self._render([*messages[:turn], stand_in, *messages[turn + 1 :]])
-        if other == text:
+        replaced = self._render([*messages[:turn], stand_in, *messages[turn + 1 :]])
+        if replaced == text:
             raise ValueError("the chat template does not print an answer")
-        start = _shared(text, other)
-        end = len(text) - _shared(text[start:][::-1], other[start:][::-1])
+        # The answer lies between the common prefix and the common suffix of the two renderings.
+        start = _shared(text, replaced)
+        end = len(text) - _shared(text[start:][::-1], replaced[start:][::-1])
         if turn and (prompt := self._beginning(messages[:turn], text, prompts=True)):
             start = min(start, len(prompt[1]))  # all that `generate` has to write
         stop = self._special.match(whole if self._lacks_end_mark else text, end)

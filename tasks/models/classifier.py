@@ -75,11 +75,11 @@ class ClassifierModule(PretrainingModule):
         self.save_hyperparameters()
         from torchvision import models
 
-        known = sorted(set(models.list_models(models)) - set(AUXILIARY_HEADS))
-        if model not in known:
+        known_models = sorted(set(models.list_models(models)) - set(AUXILIARY_HEADS))
+        if model not in known_models:
             raise SettingError(
                 f"model is {model!r}; allowed: a classifier of torchvision, but not "
-                f"{' or '.join(AUXILIARY_HEADS)}.{did_you_mean(model, known)}"
+                f"{' or '.join(AUXILIARY_HEADS)}.{did_you_mean(model, known_models)}"
             )
         if not isinstance(pretrained, bool) and not Path(hub.located(pretrained)).is_file():
             raise SettingError(f"pretrained is {pretrained!r}; allowed: true, false, a file.")
@@ -118,8 +118,8 @@ class ClassifierModule(PretrainingModule):
         if not hasattr(self, "model"):
             with parameters_on_meta():
                 head = self._head(self._network(2))
-            if (found := weights.get(f"model.{head[-1]}")) is not None:
-                self._set_classes(len(found), "the weights have")
+            if (head_weight := weights.get(f"model.{head[-1]}")) is not None:
+                self._set_classes(len(head_weight), "the weights have")
         self.configure_model()
 
     def _count_classes(self) -> int:
@@ -149,10 +149,11 @@ class ClassifierModule(PretrainingModule):
         network = self._network(self._classes or self._count_classes())
         if weights and self._pretrained:
             state = self._read_pretrained()
-            own = network.state_dict()
+            initial = network.state_dict()
+            # A head for another number of classes keeps its random initial weights.
             for name in self._head(network):
-                if name in state and state[name].shape != own[name].shape:
-                    state[name] = own[name]
+                if name in state and state[name].shape != initial[name].shape:
+                    state[name] = initial[name]
             try:
                 network.load_state_dict(state)
             except RuntimeError as error:

@@ -120,11 +120,9 @@ class CLIPModule(PretrainingModule):
             is_part = isinstance(value, Mapping)
             self.config[name] = {**self.config.get(name, {}), **value} if is_part else value
         self._has_checkpoint = _has_checkpoint(self._name, pretrained)
-        if (
-            self._published
-            and not self._has_checkpoint
-            and pretrained_towers in (TOWERS, [*TOWERS])
-        ):
+        has_default_towers = pretrained_towers in (TOWERS, [*TOWERS])
+        if self._published and not self._has_checkpoint and has_default_towers:
+            # Without a checkpoint, only the towers of timm or transformers have weights to load.
             pretrained_towers = list(self._published) if pretrained else TOWERS
         self._towers = Towers(pretrained_towers, lock, unlocked_groups, bool(pretrained))
         self._pretrained = _checked_weights(self._name, pretrained, self.config, self._towers)
@@ -180,20 +178,24 @@ class CLIPModule(PretrainingModule):
         from open_clip import AugmentationCfg
         from PIL import Image
 
-        given = self._aug_cfg
-        check_fields("aug_cfg", given, inspect.signature(AugmentationCfg).parameters)
+        aug_cfg = self._aug_cfg
+        check_fields("aug_cfg", aug_cfg, inspect.signature(AugmentationCfg).parameters)
         unused: tuple[str, ...]
-        unused = TIMM_ONLY if given.get("color_jitter_prob") else (*TIMM_ONLY, "color_jitter")
-        unused = NOT_WITH_TIMM if given.get("use_timm") else unused
-        if name := next((name for name in (*unused, "naflex") if given.get(name)), None):
+        if aug_cfg.get("use_timm"):
+            unused = NOT_WITH_TIMM
+        elif aug_cfg.get("color_jitter_prob"):
+            unused = TIMM_ONLY
+        else:
+            unused = (*TIMM_ONLY, "color_jitter")
+        if name := next((name for name in (*unused, "naflex") if aug_cfg.get(name)), None):
             raise SettingError(
                 f"aug_cfg.{name} would have no effect; allowed: scale, gray_scale_prob, and "
                 "color_jitter with color_jitter_prob; or use_timm with scale, color_jitter, "
                 f"{', '.join(TIMM_ONLY)}."
             )
-        if given:
+        if aug_cfg:
             allowed = "values as of open_clip's --aug-cfg; color_jitter has four numbers"
-            with applying("aug_cfg", given, allowed), torch.random.fork_rng([]):
+            with applying("aug_cfg", aug_cfg, allowed), torch.random.fork_rng([]):
                 self.image_transform(train=True)(Image.new("RGB", (64, 64)))
 
     def image_transform(self, train: bool) -> Callable[[Any], Tensor]:
@@ -207,11 +209,11 @@ class CLIPModule(PretrainingModule):
     def build(self, weights: bool) -> nn.Module:
         towers = self._towers
         loaded = towers.pretrained if weights and self._pretrained else ()
-        of_model = [tower for tower in loaded if tower not in self._published]
-        is_whole = self._has_checkpoint and len(of_model) == len(TOWERS)
-        network = self._create(self.config, weights, is_whole)
-        if of_model and not is_whole:
-            self._load_towers(network, of_model)
+        from_model = [tower for tower in loaded if tower not in self._published]
+        loads_whole_checkpoint = self._has_checkpoint and len(from_model) == len(TOWERS)
+        network = self._create(self.config, weights, loads_whole_checkpoint)
+        if from_model and not loads_whole_checkpoint:
+            self._load_towers(network, from_model)
         for tower, published in self._published.items():
             if tower in loaded:
                 published.load(network, self.config[CONFIGS[tower]])
@@ -230,15 +232,24 @@ class CLIPModule(PretrainingModule):
         config = self.config | {name: self._own_config[name] for name in others}
         if self._has_checkpoint:  # which may have been trained with the other loss
             config["init_logit_bias"] = self._own_config.get("init_logit_bias")
-        with torch.random.fork_rng([]):  # a new projection may be locked too: all need the same
+        # A new projection may be locked too, so every learner must initialize it alike.
+        with torch.random.fork_rng([]):
             torch.default_generator.manual_seed(0)
-            own = () if self._has_checkpoint else towers
-            copy_towers(self._create(config, True, self._has_checkpoint, own), network, towers)
+            from_library = () if self._has_checkpoint else towers
+            copy_towers(
+                self._create(config, True, self._has_checkpoint, from_library), network, towers
+            )
 
     def _create(
         self, config: Mapping[str, Any], weights: bool, loads: bool, own: Sequence[str] = ()
     ) -> nn.Module:
-        """Make open_clip's model. It `loads` a checkpoint, or the `own` weights of towers."""
+        """Make open_clip's model.
+
+        Args:
+            weights: False builds the model on the meta device.
+            loads: whether to load the checkpoint of the whole model.
+            own: the towers that load their pretrained weights from timm or transformers.
+        """
         import open_clip
 
         config = copy.deepcopy(dict(config))
@@ -249,12 +260,12 @@ class CLIPModule(PretrainingModule):
 
         image = self._published.get("image")
 
-        def is_told(record: logging.LogRecord) -> bool:
-            # it warns of random weights, also where an export or a checkpoint is about to fill them
+        def should_log(record: logging.LogRecord) -> bool:
+            # open_clip warns of random weights, even if a checkpoint is about to replace them.
             return loads or record.levelno >= logging.ERROR
 
-        theirs = logging.getLogger("open_clip.factory")
-        theirs.addFilter(is_told)
+        factory_log = logging.getLogger("open_clip.factory")
+        factory_log.addFilter(should_log)
         try:
             return open_clip.create_model(
                 self._name,
@@ -269,7 +280,7 @@ class CLIPModule(PretrainingModule):
                 **config | {"nonscalar_logit_scale": True},  # FSDP2 cannot shard a scalar
             )
         finally:
-            theirs.removeFilter(is_told)
+            factory_log.removeFilter(should_log)
 
     def group_options(self, name: str, group: Mapping[str, Any]) -> dict[str, Any]:
         is_exempt = not self._decays_positions and name in self.model.no_weight_decay()
@@ -348,9 +359,8 @@ class CLIPModule(PretrainingModule):
     def measure(self, batch: Batch) -> Sums:
         images = batch["pixel_values"]
         if "labels" in batch:
-            scores = self._embed(images)["image_features"] @ self._embed_classes(
-                batch["class_names"]
-            )
+            image_features = self._embed(images)["image_features"]
+            scores = image_features @ self._embed_classes(batch["class_names"])
             return top_k_hits("zero_shot_accuracy", scores, batch["labels"])
         output = self._embed(images, batch["input_ids"])
         embeddings = (output[name].float().cpu() for name in ("image_features", "text_features"))
@@ -374,7 +384,10 @@ class CLIPModule(PretrainingModule):
     def summarize(self, means: dict[str, float]) -> dict[str, float]:
         batches = [batch for pairs in self.from_all_ranks(self._pairs) for batch in pairs]
         self._pairs = []
-        return means | recalls(*map(torch.cat, zip(*batches, strict=True))) if batches else means
+        if not batches:
+            return means
+        embeddings_and_keys = map(torch.cat, zip(*batches, strict=True))
+        return means | recalls(*embeddings_and_keys)
 
     def weights_meaning(self) -> dict[str, Any]:
         """Return the configuration, which names the tokenizer and must be equal at all learners."""

@@ -51,7 +51,7 @@ def count_batch(module: Any, data: Mapping[str, Any]) -> BatchCost:
 
 
 def _replace_tensors(module: nn.Module) -> None:
-    """Make all parameters and buffers anew, and so in the current mode."""
+    """Replace all parameters and buffers by empty ones, which are fake under `FakeTensorMode`."""
     for layer in module.modules():
         for name, old in [
             *layer.named_parameters(recurse=False),

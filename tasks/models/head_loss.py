@@ -62,10 +62,10 @@ class HeadLoss:
                 the likeliest. Counting them takes another pass through the head.
         """
         targets_N = F.pad(labels_BL[:, 1:], (0, 1), value=IGNORED).flatten()
-        counts_N = targets_N != IGNORED
-        chosen = counts_N.nonzero()[:, 0] if sparse else slice(None)
+        has_label_N = targets_N != IGNORED
+        chosen = has_label_N.nonzero()[:, 0] if sparse else slice(None)
         targets_N = targets_N[chosen]
-        count = counts_N.sum()
+        count = has_label_N.sum()
         z_weight = z_loss * count / max(1, len(targets_N))
         head = network.get_output_embeddings()
         hidden = []
@@ -76,11 +76,12 @@ class HeadLoss:
         def count_mistakes(logits: Iterable[Tensor]) -> None:
             if mistakes is None:
                 return
-            wrong = torch.zeros_like(counts_N)
+            wrong = torch.zeros_like(has_label_N)
             wrong[chosen] = torch.cat([chunk.argmax(-1) for chunk in logits]) != targets_N
-            mistakes[:] = [(wrong & counts_N).view_as(labels_BL).sum(1)]
+            mistakes[:] = [(wrong & has_label_N).view_as(labels_BL).sum(1)]
 
         def take_hidden(_: nn.Module, args: tuple[Tensor]) -> Tensor:
+            """Keep the head's input, and give the head an empty batch, so it makes no logits."""
             hidden.append(args[0])
             return args[0][:0]
 
@@ -88,12 +89,17 @@ class HeadLoss:
             if self._is_chunked is None:
                 self._check(network, output.logits if len(hidden) == 1 else None)
             if self._is_chunked:
-                tensors = rows(hidden[0]), head.weight, head.bias, targets_N, z_weight
+                hidden_ND = rows(hidden[0])
+                weight_VD = head.weight
+                bias_V = head.bias
+                factor, cap = _factor_and_cap(network)
+                trains = torch.is_grad_enabled()
                 output["loss"] = _ChunkedLoss.apply(
-                    *tensors, *_factor_and_cap(network), torch.is_grad_enabled()
+                    hidden_ND, weight_VD, bias_V, targets_N, z_weight, factor, cap, trains
                 )
-                chunks = tensors[0].split(_chunk_size(head.weight)) if mistakes is not None else ()
-                count_mistakes(F.linear(chunk, *tensors[1:3]) for chunk in chunks)
+                if mistakes is not None:
+                    chunks = hidden_ND.split(_chunk_size(weight_VD))
+                    count_mistakes(F.linear(chunk, weight_VD, bias_V) for chunk in chunks)
 
         if self._is_chunked is None and type(head) is not nn.Linear:
             self._check(network, None)
@@ -106,6 +112,7 @@ class HeadLoss:
                 output = network(**inputs, use_cache=False)
             if self._is_chunked:
                 return Prediction(output["loss"], count, output.get("aux_loss"))
+        # The fallback, with whole logits.
         output = network(**inputs, use_cache=False)
         logits_NV = rows(output.logits).float()
         total = F.cross_entropy(logits_NV, targets_N, reduction="sum")
@@ -132,7 +139,7 @@ class HeadLoss:
 
 
 def _chunk_size(weight_VD: Tensor) -> int:
-    """With fewer tokens than D, passing over the weight would cost more than the logits do."""
+    """Return the tokens of a chunk: at least D, or reading the weight would dominate the cost."""
     return max(weight_VD.shape[1], CHUNK_LOGITS // len(weight_VD))
 
 
@@ -178,22 +185,27 @@ class _ChunkedLoss(torch.autograd.Function):
         trains: bool,
     ) -> Tensor:
         wide = torch.promote_types(weight_VD.dtype, torch.float32)
-        d_hidden, d_weight, d_bias = (
-            torch.zeros_like(tensor, dtype=wide)
-            if trains and needed and tensor is not None
-            else None
-            for tensor, needed in zip(
-                (hidden_ND, weight_VD, bias_V), ctx.needs_input_grad[:3], strict=True
+
+        def gradient_buffer(tensor: Tensor | None, index: int) -> Tensor | None:
+            is_needed = trains and ctx.needs_input_grad[index]
+            return (
+                torch.zeros_like(tensor, dtype=wide) if is_needed and tensor is not None else None
             )
-        )
-        if torch.is_autocast_enabled(device := hidden_ND.device.type):
+
+        d_hidden = gradient_buffer(hidden_ND, 0)
+        d_weight = gradient_buffer(weight_VD, 1)
+        d_bias = gradient_buffer(bias_V, 2)
+        device = hidden_ND.device.type
+        if torch.is_autocast_enabled(device):
             weight_VD = weight_VD.to(torch.get_autocast_dtype(device))
         total = hidden_ND.new_zeros((), dtype=wide)
         size = _chunk_size(weight_VD)
         for start in range(0, len(hidden_ND), size):
             chunk = slice(start, start + size)
             hidden_CD = hidden_ND[chunk].to(weight_VD.dtype)
+            # To save memory, one tensor holds the logits, and then their gradient.
             values_CV = _finish(F.linear(hidden_CD, weight_VD, bias_V).to(wide), factor, cap)
+            # The derivative of the soft cap, 1 - tanh^2.
             slope = (values_CV / cap).square_().neg_().add_(1) if cap else None
             total += _to_gradient(values_CV, targets_N[chunk, None], z_weight, factor)
             values_CV = (values_CV if slope is None else values_CV.mul_(slope)).to(weight_VD.dtype)
@@ -217,12 +229,12 @@ class _ChunkedLoss(torch.autograd.Function):
 
 def _to_gradient(logits_CV: Tensor, targets_C1: Tensor, z_weight: Tensor, factor: float) -> Tensor:
     """Return the summed loss, and overwrite the logits with `factor` times its gradient."""
-    counts = (targets_C1 != IGNORED).to(logits_CV.dtype)
+    has_label = (targets_C1 != IGNORED).to(logits_CV.dtype)
     targets_C1 = targets_C1.clamp(min=0)
-    right = logits_CV.gather(1, targets_C1)
-    top = logits_CV.amax(1, keepdim=True)
-    sums = logits_CV.sub_(top).exp_().sum(1, keepdim=True)
-    log_z = sums.log() + top
-    logits_CV.mul_(factor * (counts + 2 * z_weight * log_z) / sums)
-    logits_CV.scatter_add_(1, targets_C1, -factor * counts)
-    return (counts * (log_z - right) + z_weight * log_z.square()).sum()
+    target_logits = logits_CV.gather(1, targets_C1)
+    max_logits = logits_CV.amax(1, keepdim=True)
+    sums = logits_CV.sub_(max_logits).exp_().sum(1, keepdim=True)
+    log_z = sums.log() + max_logits
+    logits_CV.mul_(factor * (has_label + 2 * z_weight * log_z) / sums)
+    logits_CV.scatter_add_(1, targets_C1, -factor * has_label)
+    return (has_label * (log_z - target_logits) + z_weight * log_z.square()).sum()

@@ -125,10 +125,10 @@ def with_fields(config: Any, setting: str, fields: Mapping[str, Any]) -> Any:
             depth = values["num_hidden_layers"]
             values[name] = [kinds[layer % len(kinds)] for layer in range(depth)]
     heads = values.get("num_attention_heads")
-    shared = values.get("num_key_value_heads")
-    if isinstance(heads, int) and isinstance(shared, int) and shared and heads % shared:
+    kv_heads = values.get("num_key_value_heads")
+    if isinstance(heads, int) and isinstance(kv_heads, int) and kv_heads and heads % kv_heads:
         raise SettingError(
-            f"{setting}.num_key_value_heads is {shared}; allowed: a divisor of "
+            f"{setting}.num_key_value_heads is {kv_heads}; allowed: a divisor of "
             f"num_attention_heads, which is {heads}."
         )
     try:
@@ -159,8 +159,8 @@ def load_tokenizer(name: str) -> Any:
     if tokenizer.eos_token_id is None and tokenizer.sep_token_id is not None:  # as BERT's
         tokenizer.eos_token = tokenizer.sep_token
     if tokenizer.eos_token_id is None:
-        known = tokenizer.get_vocab()
-        tokenizer.eos_token = next((token for token in END_TOKENS if token in known), None)
+        vocabulary = tokenizer.get_vocab()
+        tokenizer.eos_token = next((token for token in END_TOKENS if token in vocabulary), None)
     if tokenizer.eos_token_id is None:
         raise SettingError(
             f"tokenizer is {name!r}, which has no eos_token to end a document with; name one in "
@@ -216,9 +216,9 @@ def language_model(
             f"{setting} is {name!r}, a {config.model_type} model; allowed: a causal language "
             "model, such as GPT-2, Llama or Qwen."
         )
-    own = LANGUAGE_PRESETS[name][1] if name in LANGUAGE_PRESETS else name
-    loaded = load_tokenizer(tokenizer or own)
-    if not pretrained and (tokenizer or own) != name:
+    default_tokenizer = LANGUAGE_PRESETS[name][1] if name in LANGUAGE_PRESETS else name
+    loaded = load_tokenizer(tokenizer or default_tokenizer)
+    if not pretrained and (tokenizer or default_tokenizer) != name:
         text = config.get_text_config()
         text.vocab_size = padded(len(loaded))
         text.bos_token_id = loaded.bos_token_id
@@ -227,8 +227,8 @@ def language_model(
     config = with_fields(config, "config", fields)
     if len(loaded) > (size := config.get_text_config().vocab_size):
         raise SettingError(
-            f"tokenizer is {tokenizer or own!r} with {len(loaded):,} tokens, but {name!r} has a "
-            f"vocabulary of {size:,}; allowed: a tokenizer that is no larger."
+            f"tokenizer is {tokenizer or default_tokenizer!r} with {len(loaded):,} tokens, but "
+            f"{name!r} has a vocabulary of {size:,}; allowed: a tokenizer that is no larger."
         )
     return config, loaded
 
@@ -242,9 +242,11 @@ def _sees_ahead(config: Any, fields: Mapping[str, Any]) -> bool:
 
     if config.is_encoder_decoder or config.model_type == "xlnet":
         return True
-    is_kin = type(config) in MODEL_FOR_MASKED_LM_MAPPING or config.model_type == "bert-generation"
+    is_like_bert = (
+        type(config) in MODEL_FOR_MASKED_LM_MAPPING or config.model_type == "bert-generation"
+    )
     switch = "causal" if config.model_type == "xlm" else "is_decoder"
-    return is_kin and not fields.get(switch, getattr(config, switch, False))
+    return is_like_bert and not fields.get(switch, getattr(config, switch, False))
 
 
 def padded(vocabulary: int) -> int:
@@ -278,7 +280,8 @@ def load_weights(auto_class: Any, setting: str, name: str, config: Any, **option
             ignore_mismatched_sizes=True,  # reported below
             **options,
         )
-        if lacking := sorted({*report["missing_keys"], *(k[0] for k in report["mismatched_keys"])}):
+        mismatched = (entry[0] for entry in report["mismatched_keys"])
+        if lacking := sorted({*report["missing_keys"], *mismatched}):
             raise SettingError(
                 f"{len(lacking)} weights are missing or differ in shape: {lacking[0]}"
             )

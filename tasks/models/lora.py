@@ -54,7 +54,8 @@ def with_adapters(
     # past any adapter, and its fused kernels those of x_proj and out_proj too.
     unfit = {name for name in linear if hasattr(layers[name], "top_k")}
     unfit |= linear & {f"{name}.dt_proj" for name in mixers}
-    spared = unfit | linear & {f"{name}.{end}" for name in mixers for end in ("x_proj", "out_proj")}
+    fused = linear & {f"{name}.{end}" for name in mixers for end in ("x_proj", "out_proj")}
+    spared = unfit | fused  # "all-linear" leaves these out
     names = ", ".join(sorted({name.rpartition(".")[2] for name in linear - spared}))
     with applying("lora", fields, f"values of peft's LoraConfig; as target_modules {names}"):
         defaults = {"task_type": "CAUSAL_LM", "target_modules": "all-linear"}
@@ -62,9 +63,10 @@ def with_adapters(
         if config.target_modules == "all-linear":
             excluded |= spared
         if excluded:
-            if isinstance(own := config.exclude_modules or (), str):
-                own = [name for name in linear if re.fullmatch(own, name)]
-            config.exclude_modules = {*own, *excluded}
+            excluded_by_user = config.exclude_modules or ()
+            if isinstance(excluded_by_user, str):  # a regular expression
+                excluded_by_user = [name for name in linear if re.fullmatch(excluded_by_user, name)]
+            config.exclude_modules = {*excluded_by_user, *excluded}
         if whole:
             config.modules_to_save = [*(config.modules_to_save or ()), *whole]
         adapted = get_peft_model(network, config, autocast_adapter_dtype=False)
@@ -91,7 +93,8 @@ def _untie_adapted(network: Any) -> None:
     """Untie head and embeddings if one has an adapter, since merging it would change both."""
     layers = network.get_input_embeddings(), network.get_output_embeddings()
     embeddings, head = (getattr(layer, "base_layer", layer) for layer in layers)
-    if (embeddings, head) != layers and head.weight is embeddings.weight:
+    has_adapter = (embeddings, head) != layers
+    if has_adapter and head.weight is embeddings.weight:
         head.weight = nn.Parameter(head.weight.detach().clone(), requires_grad=False)
         for config in (network.config, network.config.get_text_config()):
             config.tie_word_embeddings = False

@@ -1,4 +1,4 @@
-"""The images of a vision-language model: another size for its encoder, and pixels as a picture."""
+"""Resizes a VLM's image encoder to another resolution, and turns its input back into a picture."""
 
 from __future__ import annotations
 
@@ -35,16 +35,18 @@ def with_image_size(config: Any, processor: Any, side: int | None) -> tuple[Any,
 def resized_weights(encoder: nn.Module, target: nn.Module) -> dict[str, Tensor]:
     """Return the encoder's weights, with the positions' embeddings interpolated for `target`."""
     weights = encoder.state_dict()
-    own = target.state_dict()
+    target_weights = target.state_dict()
     for name, value in weights.items():
-        if "position_embedding" in name and value.shape != own[name].shape:
+        if "position_embedding" in name and value.shape != target_weights[name].shape:
             rows_PD = value.flatten(0, -2)
-            old = math.isqrt(len(rows_PD))
-            new = math.isqrt(own[name].shape[-2])
-            first = len(rows_PD) - old * old  # 1 with a class token
-            grid = rows_PD[first:].T.reshape(1, -1, old, old)
-            grid = nn.functional.interpolate(grid, (new, new), mode="bicubic")
-            weights[name] = torch.cat([rows_PD[:first], grid[0].flatten(1).T]).view_as(own[name])
+            old_side = math.isqrt(len(rows_PD))
+            new_side = math.isqrt(target_weights[name].shape[-2])
+            first = len(rows_PD) - old_side * old_side  # 1 with a class token
+            grid = rows_PD[first:].T.reshape(1, -1, old_side, old_side)
+            grid = nn.functional.interpolate(grid, (new_side, new_side), mode="bicubic")
+            weights[name] = torch.cat([rows_PD[:first], grid[0].flatten(1).T]).view_as(
+                target_weights[name]
+            )
     return weights
 
 

@@ -120,15 +120,15 @@ class TextTower:
         """Give the network's tower the published weights. Raises SettingError if any is missing."""
         from transformers import AutoModel
 
-        own = network.text.transformer
-        is_half = self._published.is_encoder_decoder  # Only the encoder becomes the tower.
-        has_pooler = hasattr(own, "pooler")  # which the mean does not pass, and files may lack
+        tower = network.text.transformer
+        is_encoder_decoder = self._published.is_encoder_decoder  # Its encoder becomes the tower.
+        has_pooler = hasattr(tower, "pooler")  # Mean pooling skips it, and files may lack it.
         options = {"add_pooling_layer": False} if has_pooler else {}
         with _without_load_report():
-            kind = AutoModel if is_half else type(own)
+            kind = AutoModel if is_encoder_decoder else type(tower)
             whole = hub.load_weights(kind, "text_tower", self._name, self._published, **options)
-        published = whole.encoder if is_half else whole
-        own.load_state_dict(own.state_dict() | published.state_dict())
+        published = whole.encoder if is_encoder_decoder else whole
+        tower.load_state_dict(tower.state_dict() | published.state_dict())
 
     def lock(self, network: Any, unlocked_groups: int) -> None:
         """Freeze all but the projection and the last layers."""
@@ -139,15 +139,15 @@ class TextTower:
 def _without_load_report() -> Iterator[None]:
     """Hide transformers' table of the heads that a tower leaves out. Missing weights raise."""
 
-    def is_told(record: logging.LogRecord) -> bool:
+    def should_log(record: logging.LogRecord) -> bool:
         return "LOAD REPORT" not in record.getMessage()
 
-    theirs = logging.getLogger("transformers.modeling_utils")
-    theirs.addFilter(is_told)
+    modeling_log = logging.getLogger("transformers.modeling_utils")
+    modeling_log.addFilter(should_log)
     try:
         yield
     finally:
-        theirs.removeFilter(is_told)
+        modeling_log.removeFilter(should_log)
 
 
 def _timm_model(name: str) -> tuple[str, str, dict[str, Any], dict[str, Any]]:

@@ -26,9 +26,9 @@ def require_packages(class_name: str) -> None:
     task, extra, packages = NEEDS[class_name]
     for package in packages:
         require(package, f"task={task}", "vision" if package == "torchvision" else extra)
-    if extra == "hf" and (found := version("transformers")).startswith("4."):
+    if extra == "hf" and (installed := version("transformers")).startswith("4."):
         raise SettingError(
-            f"task={task} needs transformers 5, but {found} is installed: pip install "
+            f"task={task} needs transformers 5, but {installed} is installed: pip install "
             "'transformers>=5'"
         )
 

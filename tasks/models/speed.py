@@ -111,6 +111,7 @@ def _gradients(operator: str, args: Sequence[Any]) -> int:
     needs = [arg.requires_grad for arg in args[:3] if isinstance(arg, Tensor)]
     if "attention" in operator:
         return 2 if any(needs) else 0
+    # The first argument of addmm and its like is the bias, which is no factor.
     return sum(needs[1:] if "add" in operator else needs[:2])
 
 

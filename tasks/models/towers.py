@@ -28,20 +28,17 @@ class Towers:
     has_weights: bool
 
     def __post_init__(self) -> None:
-        given = self.pretrained
-        if not isinstance(given, Sequence) or sorted(given, key=str) not in (
-            ["image"],
-            ["text"],
-            [*TOWERS],
-        ):
+        towers = self.pretrained
+        allowed = (["image"], ["text"], [*TOWERS])
+        if not isinstance(towers, Sequence) or sorted(towers, key=str) not in allowed:
             raise SettingError(
-                f"pretrained_towers is {given!r}; allowed: [image], [text], [image,text]."
+                f"pretrained_towers is {towers!r}; allowed: [image], [text], [image,text]."
             )
-        if len(given) == 1 and not self.has_weights:
+        if len(towers) == 1 and not self.has_weights:
             raise SettingError(
-                f"pretrained_towers is {list(given)}, but pretrained is false; name its weights."
+                f"pretrained_towers is {list(towers)}, but pretrained is false; name its weights."
             )
-        if not all(self.has_weights and tower in given for tower in self.locked_towers):
+        if not all(self.has_weights and tower in towers for tower in self.locked_towers):
             raise SettingError(
                 f"lock is {self.locked!r}; allowed: null, or a tower (image, text) that is "
                 "pretrained, or [image,text]. Set pretrained, and name the tower in "
@@ -80,11 +77,11 @@ class Towers:
 
     def keep_statistics(self, network: nn.Module) -> None:
         """Keep locked BatchNorm layers from updating their statistics, which would then travel."""
-        for layer in network.modules() if "image" in self.locked_towers else ():
-            if (
-                isinstance(layer, nn.modules.batchnorm._BatchNorm)
-                and not layer.weight.requires_grad
-            ):
+        if "image" not in self.locked_towers:
+            return
+        for layer in network.modules():
+            is_batch_norm = isinstance(layer, nn.modules.batchnorm._BatchNorm)
+            if is_batch_norm and not layer.weight.requires_grad:
                 layer.eval()
 
 
@@ -104,6 +101,7 @@ def lock_text_encoder(tower: Any, unlocked_groups: int) -> None:
 
     open_clip's own `lock` finds the layers only in the architectures that it lists.
     """
+    # The types differ for an architecture that open_clip does not list: see `ANY_TEXT_MODEL`.
     if type(tower.transformer.config).model_type == tower.config.model_type:
         groups = [members for _, members in tower.layer_groups()]
     else:

@@ -149,8 +149,8 @@ class VLMModule(PretrainingModule):
         )
         self.encode_conversation = self._conversation_encoder(chat_template, conversation_length)
         adapted = () if lora is None else ("language",)
-        gentle = [part for part in self._sources if part not in adapted]
-        self._rates = _rates(part_lr or {}, self.optimizer_config.lr, gentle)
+        fine_tuned = [part for part in self._sources if part not in adapted]
+        self._rates = _rates(part_lr or {}, self.optimizer_config.lr, fine_tuned)
         self._head_loss = HeadLoss()
         self._earlier_images: list[Tensor] = []  # of a validation
 
@@ -243,20 +243,20 @@ class VLMModule(PretrainingModule):
         forever for a rank that leaves out the image encoder."""
         from PIL import Image
 
-        more = (0, max(0, len(self._prefix) - ids_BL.shape[1]), 0, 1)
-        ids_BL = nn.functional.pad(ids_BL, more)
+        padding = (0, max(0, len(self._prefix) - ids_BL.shape[1]), 0, 1)
+        ids_BL = nn.functional.pad(ids_BL, padding)
         ids_BL[-1, : len(self._prefix)] = ids_BL.new_tensor(self._prefix)
         image = self.image_transform(train=False)(Image.new("RGB", (64, 64), "gray"))
-        labels_BL = nn.functional.pad(labels_BL, more, value=IGNORED)
+        labels_BL = nn.functional.pad(labels_BL, padding, value=IGNORED)
         return ids_BL, labels_BL, image[None].to(ids_BL.device)
 
     def loss(self, batch: Batch) -> Tensor:
         total, count, *_ = self._predict(batch)
         if (text := batch.get("text_ids")) is not None:
             check_length(self.config, text.shape[1], "the length of the plain text's sequences")
-            more = self._head_loss(self.model, text, input_ids=text)
-            total = total + more.total
-            count = count + more.tokens
+            on_text = self._head_loss(self.model, text, input_ids=text)
+            total = total + on_text.total
+            count = count + on_text.tokens
         return total / count.clamp(min=1)
 
     def on_validation_epoch_start(self) -> None:
@@ -291,12 +291,14 @@ class VLMModule(PretrainingModule):
         if (images := batch.get("pixel_values")) is None:
             return batch
         pool = [*images, *self._earlier_images]
-        others = [
-            next(
-                (candidate for candidate in pool[at:] + pool[:at] if not candidate.equal(own)), own
+
+        def another_image(index: int, image: Tensor) -> Tensor:
+            candidates = pool[index:] + pool[:index]
+            return next(
+                (candidate for candidate in candidates if not candidate.equal(image)), image
             )
-            for at, own in enumerate(images)
-        ]
+
+        others = [another_image(index, image) for index, image in enumerate(images)]
         self._earlier_images = [images[-1].clone(), others[-1].clone()]
         return {**batch, "pixel_values": torch.stack(others)}
 
@@ -304,26 +306,29 @@ class VLMModule(PretrainingModule):
         """Yield each picture with the caption or first answer that the model writes for it."""
         ids_BL, labels_BC, images = self._sequences(batch)
         image_id = self.config.image_token_id
-        each = self.config.image_seq_length
-        counts = ((ids_BL == image_id).sum(1) // each).tolist()
+        tokens_per_image = self.config.image_seq_length
+        counts = ((ids_BL == image_id).sum(1) // tokens_per_image).tolist()
         decode = functools.partial(self.tokenizer.decode, skip_special_tokens=True)
-        for ids, labels, own in zip(ids_BL, labels_BC, images.split(counts), strict=True):
+        for ids, labels, sample_images in zip(ids_BL, labels_BC, images.split(counts), strict=True):
             unlabelled = int((labels != IGNORED).int().argmax())
             answer = list(takewhile(lambda label: label != IGNORED, labels[unlabelled:].tolist()))
             prompt = ids[None, : len(ids) - len(labels) + unlabelled]
-            if not answer or not (seen := int((prompt == image_id).sum()) // each):
+            if not answer:
+                continue
+            images_in_prompt = int((prompt == image_id).sum()) // tokens_per_image
+            if not images_in_prompt:
                 continue
             written = self.model.generate(
                 input_ids=prompt,
                 attention_mask=torch.ones_like(prompt),
-                pixel_values=own[:seen],
+                pixel_values=sample_images[:images_in_prompt],
                 max_new_tokens=min(2 * len(answer), MOST_GENERATED),
                 do_sample=False,
                 suppress_tokens=[image_id, *range(len(self.tokenizer), self.vocab_size)],
                 pad_token_id=self.tokenizer.eos_token_id,
             )
             yield {
-                "picture": as_picture(own[0], self.processor.image_processor),
+                "picture": as_picture(sample_images[0], self.processor.image_processor),
                 "prompt": decode(prompt[prompt != image_id]).strip(),
                 "generated": decode(written[0, prompt.shape[1] :]).strip(),
                 "expected": decode(answer).strip(),
@@ -493,12 +498,12 @@ def _with_llava_head(name: str, text: Any, pretrained: bool) -> Any:
 
     with torch.device("meta"):
         network = AutoModelForCausalLM.from_config(copy.deepcopy(text))
-    more = [field for field in LOGIT_FACTORS if getattr(text, field, None) not in (None, 1)]
+    extras = [field for field in LOGIT_FACTORS if getattr(text, field, None) not in (None, 1)]
     if getattr(network.get_output_embeddings(), "bias", None) is not None:
-        more.append("bias")
-    if pretrained and more:
+        extras.append("bias")
+    if pretrained and extras:
         raise SettingError(
-            f"language is {name!r}, whose head has a {more[0]}, which LLaVA's has not; allowed "
+            f"language is {name!r}, whose head has a {extras[0]}, which LLaVA's has not; allowed "
             "with pretrained=true: a model with a plain head, such as Llama, Qwen or GPT-2."
         )
     text = copy.deepcopy(text)
@@ -526,12 +531,12 @@ def _llava_config(vision: Any, text: Any, processor: Any) -> Any:
 @torch.no_grad()
 def _copy(source: Mapping[str, Tensor], target: nn.Module) -> None:
     """Copy weights by name. Rows that the vocabulary has gained get the mean of the others."""
-    own = target.state_dict()
+    target_weights = target.state_dict()
     for name, value in source.items():
-        if own[name].shape != value.shape:
-            own[name][len(value) :] = value.mean(0)
-            own[name] = own[name][: len(value)]
-        own[name].copy_(value)
+        if target_weights[name].shape != value.shape:
+            target_weights[name][len(value) :] = value.mean(0)
+            target_weights[name] = target_weights[name][: len(value)]
+        target_weights[name].copy_(value)
 
 
 def _pixel_values(image_processor: Any, image: Any) -> Tensor:

@@ -101,7 +101,10 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
                     feed.inspector.account = account
                 key = (plan.seed, plan.data_slot, plan.rank, reader, number)
                 with _seeded(key):  # the same key gives the same crops
-                    samples = [m.take(i.count) for m, i in zip(mixtures, ingredients, strict=True)]
+                    samples = [
+                        mixture.take(ingredient.count)
+                        for mixture, ingredient in zip(mixtures, ingredients, strict=True)
+                    ]
                     batch = self._recipe.collate(samples, key, account)
                 account.epochs = max(feed.epochs_read for feed in feeds)
                 state = {"batches": number + 1, "feeds": [feed.state() for feed in feeds]}
@@ -115,7 +118,8 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
         for source in ingredient.sources:
             # slots first: they stay disjoint whatever ranks and loader processes each learner has
             part = source.share(source.part, plan.data_slot, plan.num_data_slots)
-            part = source.share(source.share(part, plan.rank, plan.num_ranks), reader, readers)
+            part = source.share(part, plan.rank, plan.num_ranks)
+            part = source.share(part, reader, readers)
             stream = RecordStream(
                 source,
                 part,
@@ -133,7 +137,9 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
 @contextmanager
 def _seeded(key: tuple[int, ...]) -> Iterator[None]:
     """Seed the global generators during the `with` block, since transforms take no generator."""
-    before = torch.default_generator.get_state(), random.getstate(), np.random.get_state()
+    torch_state = torch.default_generator.get_state()
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
     seed = int(np.random.SeedSequence(key).generate_state(1)[0])
     torch.default_generator.manual_seed(seed)
     random.seed(seed)
@@ -141,6 +147,6 @@ def _seeded(key: tuple[int, ...]) -> Iterator[None]:
     try:
         yield
     finally:
-        torch.default_generator.set_state(before[0])
-        random.setstate(before[1])
-        np.random.set_state(before[2])
+        torch.default_generator.set_state(torch_state)
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)

@@ -1,4 +1,4 @@
-"""What the streaming DataModules share: who reads what, the position in checkpoints, the account.
+"""The base of the streaming DataModules: sharding, resumable positions, and the data's account.
 
 Every loader process of every rank is a *reader* with a part of the data of its own. Each batch
 travels with a receipt: its reader's state after it, and what was read for it. A receipt counts once
@@ -192,20 +192,20 @@ class StreamDataModule(pl.LightningDataModule):
         Raises:
             ValueError: there is nothing to validate on, or too much of it is bad.
         """
-        found = Account()
+        checked = Account()
         for source in self.sources.validation:
             count = min(self.validation_samples or MAX_CHECKED, MAX_CHECKED)
             if source.held_out and not source.is_small:  # its rows lie far apart
                 count = 1
             stream = _unshuffled(source, self.checking_formats, Mixing())
             try:
-                check_records(stream, count, found, self.max_skipped)
+                check_records(stream, count, checked, self.max_skipped)
             except SettingError as error:
                 raise SettingError(
                     f"validation on {self.listed.held_out}: {error}; see task.data.validation"
                 ) from error
         total = self._read.total(self.listed)
-        total.add(Account(notes=found.notes))
+        total.add(Account(notes=checked.notes))
         return total
 
     def from_module(self, name: str) -> Any:
@@ -273,7 +273,9 @@ class StreamDataModule(pl.LightningDataModule):
         sets: dict[str, list[Source]] = {}
         for source in self.sources.validation:
             sets.setdefault(source.set_name, []).append(source)
-        return {name: self._draw_validation(own) for name, own in (sets or {"": []}).items()}
+        return {
+            name: self._draw_validation(sources) for name, sources in (sets or {"": []}).items()
+        }
 
     def _draw_validation(self, sources: Sequence[Source]) -> list[Any]:
         raise NotImplementedError
@@ -373,13 +375,16 @@ class StreamDataModule(pl.LightningDataModule):
     def _keep_sequential(self, files: list[str]) -> None:
         """Switch to the order and held-out part of 0.2.0, if they match a checkpoint's `files`."""
         try:
-            found = find_sources(self.train, self.validation, self.formats, Account(), SEQUENTIAL)
+            sequential = find_sources(
+                self.train, self.validation, self.formats, Account(), SEQUENTIAL
+            )
         except SettingError:  # so it is of other files, which `DataPosition.adopt` says
             return
-        if _are_of(files, found):
+        if _are_of(files, sequential):
             log.info("data: the checkpoint's position is in the sequential order, which goes on")
             self.order = SEQUENTIAL
             self.listed = Account()
+            # Forget every cached property, since these were computed in the mixed order.
             for name in list(self.__dict__):
                 if isinstance(getattr(type(self), name, None), cached_property):
                     del self.__dict__[name]
@@ -415,6 +420,7 @@ class StreamDataModule(pl.LightningDataModule):
 
 
 def _are_of(identities: list[str], sources: Sources) -> bool:
+    """Return whether a checkpoint's hashes of its files are those of these training sources."""
     return identities[: len(sources.train)] == [source.identity for source in sources.train]
 
 

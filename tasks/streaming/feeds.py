@@ -64,7 +64,9 @@ def check_records(stream: RecordStream, count: int, account: Account, max_skippe
     with closing(stream.items(Position(), epochs=1)) as items:
         for item in items:
             progress.advance()
-            if (good := good + inspector.accept(item.record, attempt(item.record.load))) == count:
+            if inspector.accept(item.record, attempt(item.record.load)):
+                good += 1
+            if good == count:
                 break
     if not good:
         raise inspector.nothing_read()
@@ -181,11 +183,12 @@ class Feed:
         is_good = self.inspector.accept(item.record, loaded, item.position.epoch == 0)
         if is_good or self._good_at is None:
             self._good_at = item.progress
-        elif item.progress > self._good_at + 2:
+        elif item.progress > self._good_at + 2:  # two epochs without a good record
             raise self.inspector.nothing_read()
         return is_good
 
     def _at_end(self) -> None:
+        """Raise SettingError if an endless feed has ended, which means that its share is empty."""
         if self._epochs is None:
             raise SettingError(
                 f"{self.inspector.source} has too few samples for each rank and loader process of "
@@ -220,13 +223,16 @@ class Mixture:
 
     def skip(self, count: int) -> None:
         """Skip `count` samples; see `Feed.skip`."""
-        weights = [f.stream.source.weight for f in self.feeds]
-        before = [f.drawn for f in self.feeds]
+        weights = [feed.stream.source.weight for feed in self.feeds]
+        before = [feed.drawn for feed in self.feeds]
         total = sum(before) + count
-        surely = total - len(weights)  # each is within half a sample per feed of its share of these
-        drawn = [max(had, int(surely * w)) for had, w in zip(before, weights, strict=True)]
+        # `take` keeps every feed close to its share. So all but the last few samples can be divided
+        # by the weights, and only those are dealt one by one, by the rule of `take`.
+        bulk = total - len(weights)
+        drawn = [max(had, int(bulk * weight)) for had, weight in zip(before, weights, strict=True)]
         for _ in range(total - sum(drawn)):
-            drawn[min(range(len(drawn)), key=lambda i: (drawn[i] + 0.5) / weights[i])] += 1
+            furthest_behind = min(range(len(drawn)), key=lambda i: (drawn[i] + 0.5) / weights[i])
+            drawn[furthest_behind] += 1
         for feed, target in zip(self.feeds, drawn, strict=True):
             feed.skip(target - feed.drawn)
 

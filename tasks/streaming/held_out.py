@@ -50,15 +50,19 @@ class Slice(NamedTuple):
         """Yield the held-out records if `is_kept`, and otherwise all the others. Further captions
         of a held-out image are held out too, up to an offset of twice `reach`."""
         density = float(self.density)
-        taken = set()
+        held_numbers = set()
         for record in records:
-            if record.offset < self.reach and (record.number - 1) * _STEP % 1 < density:
-                taken.add(record.number)
+            is_selected = (record.number - 1) * _STEP % 1 < density
+            if record.offset < self.reach and is_selected:
+                held_numbers.add(record.number)
             if record.offset >= 2 * self.reach:
                 if self.is_kept:
                     return
                 yield record
-            elif isinstance(record.value, BadSample) or (record.number in taken) == self.is_kept:
+            elif (
+                isinstance(record.value, BadSample)
+                or (record.number in held_numbers) == self.is_kept
+            ):
                 yield record
 
 
@@ -88,11 +92,11 @@ class HeldOut:
         """Return the slice that is held out of this file, or None if it has none."""
         if file.url not in self.urls:
             return None
-        most = MAX_BYTES // len(self.urls)
+        max_bytes = MAX_BYTES // len(self.urls)
         size = file.size or 0
         if chunks.access != "stream":
-            share = min(Fraction(1), most / self.density / max(1, size))
+            share = min(Fraction(1), max_bytes / self.density / max(1, size))
             return Slice(self.density, math.ceil(share * chunks.count), self.is_kept)
         if len(self.urls) >= MANY_STREAMS and size and not chunks.has_paths:
-            return Slice(Fraction(1), min(most, math.ceil(self.density * size)), self.is_kept)
-        return Slice(self.density, int(most / self.density), self.is_kept)
+            return Slice(Fraction(1), min(max_bytes, math.ceil(self.density * size)), self.is_kept)
+        return Slice(self.density, int(max_bytes / self.density), self.is_kept)

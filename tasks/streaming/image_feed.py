@@ -1,4 +1,8 @@
-"""Decodes and transforms images one by one, and makes batches of them."""
+"""Turns image records into samples and batches, for the DataModules of `streaming/images.py`.
+
+`ImageFeed` decodes and transforms one image at a time, and skips bad records. `ImageCollate` then
+stacks the samples into a batch with class labels, captions or conversations.
+"""
 
 from __future__ import annotations
 
@@ -76,9 +80,10 @@ class ImageFeed(Feed):
         return self._next(decodes=True)
 
     def _pass_one(self) -> None:
-        self._next(decodes=False)
+        self._next(decodes=False)  # Skipping a sample does not need its pixels.
 
     def _next(self, decodes: bool) -> Sample | None:
+        """Return the sample of the next good record, or None at the end of a finite feed."""
         for item in self._items:
             try:
                 example = item.record.load()
@@ -98,25 +103,29 @@ class ImageFeed(Feed):
         return None
 
     def _sample(self, item: Item, example: images.Example, decodes: bool) -> Sample:
-        stored = example.images
+        """Tokenize the example's conversation or choose its caption. Raises BadSample."""
+        encoded_images = example.images
         tokens = None
-        cuts = list[str]()
-        epoch = item.position.epoch
+        cuts: list[str] = []
         if example.messages and self._chat is not None:
-            tokens, kept, cuts = encode_conversation(self._chat, example.messages)
-            check_answer(tokens[1])
-            stored = stored[:kept]
-        elif len(stored) != 1:
+            tokens, num_images_kept, cuts = encode_conversation(self._chat, example.messages)
+            labels = tokens[1]
+            check_answer(labels)
+            encoded_images = encoded_images[:num_images_kept]
+        elif len(encoded_images) != 1:
             raise BadSample("a conversation without exactly one image", "train on it with task=vlm")
         elif example.messages:
             cuts = ["conversation: each epoch takes one answer as the caption"]
         elif len(example.captions) > 1:
             cuts = ["caption of several lines: each epoch takes one"]
+        # An image with several captions gets the next one in each epoch.
+        epoch = item.position.epoch
         caption = example.captions[epoch % len(example.captions)] if example.captions else ""
-        pixels = [self._pixels(image) if decodes else image for image in stored]
+        pixels = [self._pixels(image) if decodes else image for image in encoded_images]
         return Sample(item.record.name, epoch, pixels, caption, example.label, tokens, set(cuts))
 
     def _pixels(self, stored: bytes) -> Tensor | bytes:
+        """Decode and transform an image. For validation, keep its bytes if they are smaller."""
         pixels = self._transform(images.decode_image(stored))
         stays_in_memory = self._epochs is not None  # a validation set
         return stored if stays_in_memory and len(stored) < pixels.nbytes else pixels
@@ -154,6 +163,7 @@ class ImageCollate:
     chat: EncodeConversation | None = None
 
     def __call__(self, samples: Sequence[Sample]) -> dict[str, Any]:
+        """Return `pixel_values` with either class `labels`, captions or padded conversations."""
         batch: dict[str, Any] = {"class_names": self.class_names} if self.class_names else {}
         pixels = [
             self.transform(images.decode_image(image)) if isinstance(image, bytes) else image
@@ -175,21 +185,27 @@ class ImageCollate:
     def training(
         self, samples: list[list[Any]], key: tuple[int, ...], account: Account
     ) -> dict[str, Any]:
-        """Collate a training batch of images and any text sequences, and record what was cut."""
-        of_images = samples[0]
-        batch = self(of_images)
-        for sample in of_images:
+        """Collate a training batch, and record in `account` what was cut.
+
+        Args:
+            samples: the image samples and, with `task.data.text`, a second list of token sequences.
+        """
+        image_samples = samples[0]
+        batch = self(image_samples)
+        for sample in image_samples:
             if sample.epoch == 0:  # later epochs would count the same cuts again
                 for reason in sorted(sample.cuts):
                     account.note("cut", reason, sample.name)
         has_text = len(samples) > 1
         if has_text:
-            if any(ids.ndim > 1 for ids in samples[1]):
+            sequences = samples[1]
+            if any(ids.ndim > 1 for ids in sequences):
                 raise SettingError("task.data.text has token ids with labels; allowed: plain text")
-            batch["text_ids"] = torch.from_numpy(np.stack(samples[1]))
+            batch["text_ids"] = torch.from_numpy(np.stack(sequences))
         return batch
 
     def _conversations(self, samples: Sequence[Sample]) -> dict[str, Tensor]:
+        """Pad the conversations to one length. A plain caption becomes a conversation first."""
         assert self.chat is not None
         rows = []
         for sample in samples:
@@ -203,4 +219,5 @@ class ImageCollate:
         padded = torch.nn.utils.rnn.pad_sequence(rows, batch_first=True, padding_value=IGNORED)
         ids, labels = padded.unbind(2)
         mask = (ids != IGNORED).long()
-        return {"input_ids": ids * mask, "labels": labels.contiguous(), "attention_mask": mask}
+        ids = ids * mask  # The padding becomes token 0, which an embedding can look up.
+        return {"input_ids": ids, "labels": labels.contiguous(), "attention_mask": mask}

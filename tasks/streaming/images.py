@@ -100,11 +100,14 @@ class ClassStreamDataModule(_ImageDataModule):
         labels = [sample.label for sample in samples]
         seen = len(set(labels))
         is_cut = len(samples) == self.validation_samples
-        if is_cut and 2 * seen <= min(len(self.classes), len(labels) // 4):
+        has_few_classes = 2 * seen <= min(len(self.classes), len(labels) // 4)
+        if is_cut and has_few_classes:
             log.warning(
                 "data: the validation data seems sorted by class: its first %d images have only %d "
                 "of %d classes: set task.data.validation_samples=null",
-                *(len(samples), seen, len(self.classes)),
+                len(samples),
+                seen,
+                len(self.classes),
             )
         return samples
 
@@ -168,7 +171,7 @@ class CaptionStreamDataModule(_ImageDataModule):
 
     @cached_property
     def sources(self) -> Sources:
-        found = super().sources
+        sources = super().sources
         if self.text:
             self._text_sources = find_training(
                 self.text, "text", self._text_formats, self.listed, self.order
@@ -180,7 +183,7 @@ class CaptionStreamDataModule(_ImageDataModule):
             self._zero_shot_sources = find_validation(
                 self.zero_shot, "zero_shot", classes, self.listed, self.order
             )
-        return found
+        return sources
 
     def recipe(self) -> Recipe:
         images = self._images(self.sources.train, self.formats, train=True)
@@ -206,5 +209,5 @@ class CaptionStreamDataModule(_ImageDataModule):
     @cached_property
     def _zero_shot_set(self) -> list[Sample]:
         formats = ImageFormats(self.classes)
-        found = self._images(self._zero_shot_sources, formats, train=False)
-        return self.validation_set(found, "zero_shot")
+        ingredient = self._images(self._zero_shot_sources, formats, train=False)
+        return self.validation_set(ingredient, "zero_shot")

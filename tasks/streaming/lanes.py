@@ -57,14 +57,16 @@ def pieces_of(part: Part, count: int, held: Slice | None) -> list[Piece]:
     """Return the pieces in a part of a file that has `count` chunks."""
     if count <= 1:
         return [Piece(0, part, held)] * count
-    # On the line the chunks lie shuffled, so that every part of a sorted file is a fair sample.
-    on_line = [*np.random.default_rng(count).permutation(count - 1).tolist(), count - 1]
+    # The chunks are laid out in a shuffled order, so that every part of a sorted file is a fair
+    # sample. The last chunk stays last.
+    chunk_order = [*np.random.default_rng(count).permutation(count - 1).tolist(), count - 1]
+    reads_only_held_out = held is not None and held.is_kept
     pieces = []
     for place in range(math.floor(part.start * count), math.ceil(part.end * count)):
-        own = held if held is not None and place < held.reach else None
-        if held is None or own is not None or not held.is_kept:
+        held_of_chunk = held if held is not None and place < held.reach else None
+        if held_of_chunk is not None or not reads_only_held_out:
             inner = part.within(Fraction(place, count), Fraction(1, count))
-            pieces.append(Piece(on_line[place], inner, own))
+            pieces.append(Piece(chunk_order[place], inner, held_of_chunk))
     return pieces
 
 
@@ -108,9 +110,11 @@ class Lane:
             before += width
 
     def _read(self, piece: Piece, start: Cursor) -> Iterator[tuple[int, Record]]:
+        """Return a piece's records from `start` on, each with its index in the piece."""
         chunk, part, held = piece
         takes_all = part == Part() and (held is None or start.offset >= 2 * held.reach)
-        if start.offset and takes_all and self.chunks.can_jump and self.shuffle is None:
+        can_seek = takes_all and self.chunks.can_jump and self.shuffle is None
+        if start.offset and can_seek:
             return enumerate(self.chunks.read(chunk, part, start.offset), start.record)
         if held is None:
             records = self.chunks.read(chunk, part)
@@ -126,8 +130,9 @@ class Lane:
 def shuffled_on_disk(records: Iterator[Record], seed: Sequence[int], most: int) -> Iterator[Record]:
     """Shuffle records through a temporary file, `most` bytes of them at a time. Each takes over the
     progress of the record whose place it gets."""
-    draw = np.random.default_rng(seed)
+    rng = np.random.default_rng(seed)
     progress = ProgressLog("shuffling", "rows")
+    # Each turn of this loop fills one file, because the inner loop consumes the same iterator.
     for first in records:
         starts = array("q", [0])
         dones = array("d")
@@ -146,7 +151,7 @@ def shuffled_on_disk(records: Iterator[Record], seed: Sequence[int], most: int) 
                 if starts[-1] >= most:
                     break
             spool.flush()
-            for at, done, offset in zip(draw.permutation(len(dones)), dones, offsets, strict=True):
+            for at, done, offset in zip(rng.permutation(len(dones)), dones, offsets, strict=True):
                 stored = os.pread(spool.fileno(), starts[at + 1] - starts[at], starts[at])
                 name, size, value = pickle.loads(stored)
                 yield Record(name, size, done, value, first.decode, offset=offset)

@@ -58,10 +58,11 @@ class DataPosition:
 
     def state_dict(self, reading: Reading) -> dict[str, Any]:
         """Return the positions of all ranks. This is a collective call."""
-        own = (self.states, reading.readers["num_workers"])  # Nodes may differ in their CPUs.
-        ranks: list[Any] = [own] * reading.plan.num_ranks
+        # Each rank gives its number of workers too, since nodes may differ in their CPUs.
+        of_this_rank = (self.states, reading.readers["num_workers"])
+        ranks: list[Any] = [of_this_rank] * reading.plan.num_ranks
         if reading.plan.num_ranks > 1:
-            dist.all_gather_object(ranks, own)
+            dist.all_gather_object(ranks, of_this_rank)
         return {
             "batches": self.batches,
             "batch_size": reading.batch_size,

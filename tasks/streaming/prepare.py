@@ -57,19 +57,14 @@ def read_mixture(value: Any, setting: str) -> list[Component]:
         entries = [entry if isinstance(entry, Mapping) else {"path": entry} for entry in value]
     else:
         entries = [{"path": value}]
-    found = []
+    components = []
     for entry in entries or [{}]:
         path = entry.get("path")
         weight = entry.get("weight", 1)
         paths = list(path) if _is_list(path) else [path]  # type: ignore[arg-type]
         are_paths = all(isinstance(path, str | os.PathLike) and str(path) for path in paths)
-        if not (paths and are_paths) or set(entry) - {
-            "path",
-            "weight",
-            "subset",
-            "split",
-            "revision",
-        }:
+        has_unknown_keys = set(entry) - {"path", "weight", "subset", "split", "revision"}
+        if not (paths and are_paths) or has_unknown_keys:
             raise SettingError(
                 f"{setting} is {value!r}; allowed: a file, folder, glob, brace list or URL, a list "
                 f"of these, or a mixture as '{setting}=[{{path:a,weight:3}},{{path:b,weight:1}}]'"
@@ -83,11 +78,11 @@ def read_mixture(value: Any, setting: str) -> list[Component]:
         as_list = [] if subset is None else [subset]
         subsets = subset if _is_list(subset) else as_list
         split, revision = (str(entry.get(key) or "") or None for key in ("split", "revision"))
-        found.append(
+        components.append(
             Component(tuple(map(str, paths)), weight, tuple(map(str, subsets)), split, revision)
         )
-    total = sum(source.weight for source in found)
-    return [replace(source, weight=source.weight / total) for source in found]
+    total = sum(source.weight for source in components)
+    return [replace(source, weight=source.weight / total) for source in components]
 
 
 def _has_named_sets(value: Any) -> bool:
@@ -124,7 +119,8 @@ def check_settings(**settings: Any) -> None:
             whole_number(name, value)
         elif name == "train" or (name in ("validation", "text", "zero_shot") and value):
             read_mixture(value, f"task.data.{name}")
-    if not (_is_number(share := settings.get("max_skipped", 0)) and 0 <= share <= 1):
+    share = settings.get("max_skipped", 0)
+    if not (_is_number(share) and 0 <= share <= 1):
         raise SettingError(f"task.data.max_skipped is {share!r}, allowed is a share from 0 to 1")
     if (dtype := settings.get("token_dtype")) not in (None, *TOKEN_DTYPES):
         raise SettingError(f"task.data.token_dtype is {dtype!r}, allowed are {TOKEN_DTYPES}")

@@ -83,9 +83,9 @@ class Source:
         files = _shuffled(files)
         sample = sorted(with_sizes(files[:5]), key=lambda file: file.size or 0)
         has_shards, piece_bytes = _survey(sample[-1], opener)
-        usual = sample[len(sample) // 2].size or 0
-        most = PIECES // len(files)
-        pieces = max(1, min(most, usual // piece_bytes)) if piece_bytes else 1
+        median_bytes = sample[len(sample) // 2].size or 0
+        max_pieces = PIECES // len(files)
+        pieces = max(1, min(max_pieces, median_bytes // piece_bytes)) if piece_bytes else 1
         return cls(
             name,
             tuple(replace(file, pieces=pieces) for file in files),
@@ -93,7 +93,7 @@ class Source:
             layers=pieces if has_shards and len(files) > 1 else 1,
             has_shards=has_shards,
             is_streamed=not piece_bytes,
-            is_small=0 < sum(file.size or usual for file in files) <= SMALL_BYTES,
+            is_small=0 < sum(file.size or median_bytes for file in files) <= SMALL_BYTES,
         )
 
     @cached_property
@@ -126,7 +126,7 @@ class Source:
             held = replace(self, files=files, held_out=replace(slices, is_kept=True))
             share = slices.density * len(files) / len(self.files)
             share = min(share, Fraction(MAX_BYTES, int(self.borders[-1])))
-            where = f", from {len(files)} files" if files[1:] else ""
+            where = f", from {len(files)} files" if len(files) > 1 else ""
             return replace(self, held_out=slices), held, self._in_words(share) + where
         if self.has_sizes:
             most = MAX_BYTES
@@ -144,28 +144,31 @@ class Source:
         For streamed files, a border moves by up to a sixteenth of a share to the nearest end of a
         file, so that two readers do not both fetch that file.
         """
-        own = part.share(index, count)
+        exact = part.share(index, count)
         length = int(self.borders[-1])
 
         def moved(place: Fraction) -> Fraction:
             nearest = int(self.borders[np.abs(self.borders - float(place * length)).argmin()])
-            is_near = 16 * abs(Fraction(nearest, length) - place) <= own.end - own.start
-            return Fraction(nearest, length) if is_near and place not in part else place
+            is_near = 16 * abs(Fraction(nearest, length) - place) <= exact.end - exact.start
+            is_outer_border = place in part  # which another split has already fixed
+            return Fraction(nearest, length) if is_near and not is_outer_border else place
 
-        return Part(*map(moved, own)) if self.is_streamed else own
+        return Part(*map(moved, exact)) if self.is_streamed else exact
 
     def files_in(self, part: Part) -> tuple[np.ndarray, np.ndarray]:
         """Return the indices of the files that overlap `part`, and each file's share of `part`."""
         borders = self.borders
         if self.layers > 1:
             parts = (self.part_of(number, part) for number in range(len(self.files)))
-            own = np.diff(borders) * np.array([float(end - start) for start, end in parts])
-            return np.flatnonzero(own), own[own > 0] / own.sum()
+            overlaps = np.diff(borders) * np.array([float(end - start) for start, end in parts])
+            return np.flatnonzero(overlaps), overlaps[overlaps > 0] / overlaps.sum()
         start, end = (place * int(borders[-1]) for place in part)
         first = int(np.searchsorted(borders, math.floor(start), "right")) - 1
         numbers = np.arange(first, int(np.searchsorted(borders, math.ceil(end))))
-        own = np.diff(borders[first : numbers[-1] + 2].astype(float).clip(float(start), float(end)))
-        return numbers, own / own.sum()
+        overlaps = np.diff(
+            borders[first : numbers[-1] + 2].astype(float).clip(float(start), float(end))
+        )
+        return numbers, overlaps / overlaps.sum()
 
     def part_of(self, number: int, part: Part, chunks: int = 0) -> Part:
         """Return the share of one file that lies in `part`. If the file has enough `chunks`, layers

@@ -55,37 +55,41 @@ def find_sources(
     Raises:
         ValueError: a path is wrong, or holds nothing that `formats` reads.
     """
-    given = find_validation(validation, "validation", formats, account, order) if validation else []
-    taken = {file.identity for source in given for file in source.files}
-    found = Sources([], list(given))
+    explicit = (
+        find_validation(validation, "validation", formats, account, order) if validation else []
+    )
+    reserved = {file.identity for source in explicit for file in source.files}
+    sources = Sources([], list(explicit))
     held_out = []
     for component in [] if train is False else read_mixture(train, "task.data.train"):
         roles = _listed(component, "train", formats, account, order)
-        files = [file for file in roles.train if not taken or file.identity not in taken]
+        files = [file for file in roles.train if not reserved or file.identity not in reserved]
         if not files:
             raise SettingError(
                 f"task.data.train is {_name(component)}, all of whose files are for validation or "
                 "testing: add others, or name these one by one"
             )
         source = _source(component, files, formats, order)
-        account.sources.insert(len(found.train), _describe("train", source))
-        if given or validation is False:
-            used = [file for file in roles.validation if file.identity in taken]
-            why = "a validation set beside the one that is named" if given else "a validation set"
+        account.sources.insert(len(sources.train), _describe("train", source))
+        if explicit or validation is False:
+            used = [file for file in roles.validation if file.identity in reserved]
+            why = (
+                "a validation set beside the one that is named" if explicit else "a validation set"
+            )
             keep(roles.validation, used, why, account)
         elif roles.validation:
-            found.validation.append(_source(component, roles.validation, formats, order))
-            account.sources.append(_describe("validation", found.validation[-1]))
+            sources.validation.append(_source(component, roles.validation, formats, order))
+            account.sources.append(_describe("validation", sources.validation[-1]))
             held_out.append(f"the files of {source.name} that are named for validation")
         else:
             source, held, words = source.split()
-            found.validation.append(held)
+            sources.validation.append(held)
             held_out.append(words)
-        found.train.append(source)
-    if not given:
-        _check_apart(found)
-    account.held_out = "the files of task.data.validation" if given else "; ".join(held_out)
-    return found
+        sources.train.append(source)
+    if not explicit:
+        _check_apart(sources)
+    account.held_out = "the files of task.data.validation" if explicit else "; ".join(held_out)
+    return sources
 
 
 def find_validation(
@@ -192,17 +196,23 @@ def _listed(
     setting = f"task.data.{role}"
     validates = role in ("validation", "zero_shot")
     choose = formats.select if order == MIXED else formats.select_by_suffix
-    named = (component.subsets, component.split, component.revision)
-    if any(named) or all(map(is_hub_name, component.paths)):
-        sets = [dataset_files(path, *named, setting) for path in component.paths]
+    selection = (component.subsets, component.split, component.revision)
+    if any(selection) or all(map(is_hub_name, component.paths)):
+        sets = [dataset_files(path, *selection, setting) for path in component.paths]
         train, held, test = (
-            [f for files in sets for f in files[r]] for r in (TRAIN, VALIDATION, TEST)
+            [file for listing in sets for file in listing[split]]
+            for split in (TRAIN, VALIDATION, TEST)
         )
         if validates:
-            train, held = [], train if component.split else held or test or train
+            # A split that the user has named is listed under TRAIN, whatever its name.
+            held = train if component.split else (held or test or train)
+            train = []
         else:
             keep(test, [], "a test set", account)
-        return Roles(*(some and choose(some, setting, account) for some in (train, held)))
+        return Roles(
+            choose(train, setting, account) if train else [],
+            choose(held, setting, account) if held else [],
+        )
     files = choose(list_files(component.paths, setting, account), setting, account)
     if not validates:
         return by_role(files, account)
@@ -230,11 +240,11 @@ def _check_apart(sources: Sources) -> None:
     """Raise ValueError if one component of a mixture trains on what another validates on."""
     if len(sources.train) < 2:
         return
-    for own, held_out in zip(sources.train, sources.validation, strict=False):
+    for owner, held_out in zip(sources.train, sources.validation, strict=False):
         taken = {file.identity for file in held_out.files}
         for source in sources.train:
             shared = (file for file in source.files if file.identity in taken)
-            if source is not own and (file := next(shared, None)):
+            if source is not owner and (file := next(shared, None)):
                 raise SettingError(
                     f"task.data.train has {file.name} both in {source.name} and in "
                     f"{held_out.name}, so one would train on what the other holds out: name each "

@@ -132,28 +132,34 @@ class RecordStream:
         An epoch without records also ends the stream.
         """
         while epochs is None or start.epoch < epochs:
-            is_whole = not any(start[1:])
+            is_whole_epoch = not any(start[1:])
             is_empty = True
-            before = None
+            progress_before = None
             with closing(self._stored(start)) as stored:
                 while window := self._take(stored):
                     is_empty = False
-                    at = window[0].position
-                    last = window[-1].progress
-                    begin = self._progress_at(window[0]) if before is None else before
-                    before = window[0].progress if before is None else before
-                    order = self._order(len(window), _RECORDS, *at[:4])
+                    origin = window[0].position
+                    progress_after = window[-1].progress
+                    if progress_before is None:  # the first window that this epoch reads
+                        begin = self._progress_at(window[0])
+                        progress_before = window[0].progress
+                    else:
+                        begin = progress_before
+                    order = self._order(len(window), _RECORDS, *origin[:4])
+                    # The window's progress is divided among its records: by their sizes for `span`,
+                    # and evenly for `progress`.
                     sizes = np.cumsum([0, *(window[index].record.size or 1 for index in order)])
-                    borders = (begin + (last - begin) * sizes / sizes[-1]).tolist()
+                    borders = (begin + (progress_after - begin) * sizes / sizes[-1]).tolist()
                     for taken in range(start.taken, len(window)):
-                        progress = before + (last - before) * (taken + 1) / len(window)
-                        position = Position(*at[:4], taken, at.lanes)
+                        gained = (progress_after - progress_before) * (taken + 1) / len(window)
+                        progress = progress_before + gained
+                        position = Position(*origin[:4], taken, origin.lanes)
                         span = borders[taken], borders[taken + 1]
                         yield Item(window[order[taken]].record, position, progress, span)
                     start = start._replace(taken=0)
-                    before = last
+                    progress_before = progress_after
                     window.clear()  # before the next one is read
-            if is_whole and is_empty:
+            if is_whole_epoch and is_empty:
                 return
             start = Position(start.epoch + 1)
 
@@ -190,12 +196,12 @@ class RecordStream:
         order = self._order(len(self.files), _FILES, start.epoch)
         progress = self.progress_before(start.epoch, start.file)
         for group in range(start.file, self._groups):
-            own = order[self._first_file(group) : self._first_file(group + 1)]
+            group_files = order[self._first_file(group) : self._first_file(group + 1)]
             with ExitStack() as stack:
                 yield from self._merged(
-                    self._lanes(own, start.epoch, stack), start, progress, wanted
+                    self._lanes(group_files, start.epoch, stack), start, progress, wanted
                 )
-            progress += float(self._shares[own].sum())
+            progress += float(self._shares[group_files].sum())
             start = Position(start.epoch, group + 1)
 
     def _lanes(self, own: np.ndarray, epoch: int, stack: ExitStack) -> list[Lane]:
@@ -211,12 +217,17 @@ class RecordStream:
             pieces = pieces_of(part, chunks.count, held)
             pieces = [pieces[index] for index in self._order(len(pieces), _CHUNKS, epoch, number)]
             count = min(len(pieces), max(1, round(self.mixing.lanes * share / total)))
-            each = share / (sum(piece.width for piece in pieces) or 1)
-            for some in (pieces[index::count] for index in range(count)):
-                lanes.append(Lane(file, chunks, some, each * sum(piece.width for piece in some)))
-        is_worth = self.source.is_small and len(lanes) < min(FEW_LANES, max(2, self.mixing.lanes))
-        for index, lane in enumerate(lanes if self.mixing.is_thorough else ()):
-            if lane.chunks.has_paths or (is_worth and lane.chunks.access != "range"):
+            share_per_width = share / (sum(piece.width for piece in pieces) or 1)
+            for index in range(count):
+                lane_pieces = pieces[index::count]
+                lane_share = share_per_width * sum(piece.width for piece in lane_pieces)
+                lanes.append(Lane(file, chunks, lane_pieces, lane_share))
+        if not self.mixing.is_thorough:
+            return lanes
+        has_few_lanes = len(lanes) < min(FEW_LANES, max(2, self.mixing.lanes))
+        is_worth_shuffling = self.source.is_small and has_few_lanes
+        for index, lane in enumerate(lanes):
+            if lane.chunks.has_paths or (is_worth_shuffling and lane.chunks.access != "range"):
                 seed = [*self._seed, _ON_DISK, epoch, index]
                 most = DISK_BYTES // len(lanes)
                 lane.shuffle = partial(shuffled_on_disk, seed=seed, most=most)
@@ -229,6 +240,8 @@ class RecordStream:
         cursors = [Cursor(*lane) for lane in start.lanes] or [Cursor(start.chunk, start.record)]
         cursors += [Cursor()] * (len(lanes) - len(cursors))
         dones = [0.0] * len(lanes)
+        # A heap with each lane's next record: its pace, the lane's index and progress, the record,
+        # and the lane's further records.
         heads: list[tuple[float, int, float, Record, Iterator[Any]]] = []
 
         def advance(index: int, records: Iterator[Any]) -> float:
@@ -272,13 +285,17 @@ class RecordStream:
         return [range(index, len(lanes), count) for index in range(count)]
 
     def _take(self, items: Iterator[Item]) -> list[Item]:
+        """Fill the shuffle buffer, up to its limits in records and in bytes."""
         window = []
         size = 0
         for item in itertools.islice(items, self._window):
             window.append(item)
-            if (size := size + item.record.size) >= self.mixing.memory_bytes:
-                told = "task.data.shuffle_buffer is %d, but only %d samples are shuffled together"
-                self._warn(told, self._window, len(window))
+            size += item.record.size
+            if size >= self.mixing.memory_bytes:
+                message = (
+                    "task.data.shuffle_buffer is %d, but only %d samples are shuffled together"
+                )
+                self._warn(message, self._window, len(window))
                 break
         return window
 
@@ -287,10 +304,13 @@ class RecordStream:
             self._warned.add(what)
             log.warning(
                 "data: %s: %s; raise task.data.shuffle_bytes (%d) if memory allows",
-                *(self.source.name, what % numbers, self.mixing.memory_bytes),
+                self.source.name,
+                what % numbers,
+                self.mixing.memory_bytes,
             )
 
     def _order(self, count: int, *key: int) -> np.ndarray:
+        """Return a permutation that depends only on this reader's seed and on `key`."""
         if count == 1:
             return np.zeros(1, dtype=np.int64)
         return np.random.default_rng([*self._seed, *key]).permutation(count)

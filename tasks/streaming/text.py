@@ -114,8 +114,9 @@ class TextStreamDataModule(StreamDataModule):
         return text_ingredient(self, self.sources.train, self.formats, *shape, self._encoder, chat)
 
     def _draw_validation(self, sources: Sequence[Source]) -> list[np.ndarray]:
-        found = self.validation_set(replace(self._text, sources=sources))
-        return [ids for ids in found if ids.size > 1] or found  # a lone token predicts nothing
+        sequences = self.validation_set(replace(self._text, sources=sources))
+        # a lone token predicts nothing
+        return [ids for ids in sequences if ids.size > 1] or sequences
 
 
 def _collate(
@@ -127,6 +128,7 @@ def _collate(
 
 
 def _pad(sequences: list[np.ndarray], length: int, end: int | None) -> dict[str, Tensor]:
+    """Pad the sequences to a batch with `labels`; conversations also get `position_ids`."""
     rows = np.full((3, len(sequences), length), IGNORED)
     for at, sequence in enumerate(sequences):
         rows[:, at, : sequence.shape[-1]] = with_labels(sequence, end)

@@ -26,7 +26,7 @@ from .stream import Item, Position, RecordStream
 log = logging.getLogger(__name__)
 EXACT_TOKENS = 2**22  # see `Feed.exact_samples`
 ENCODED_BYTES = 2**17  # of text that goes to the tokenizer at once
-TURNS = 32  # a long document gives one in so many sequences
+TURNS = 32  # the middle of a long document supplies every 32nd sequence, in its "turn"
 MAX_AHEAD = 10_000  # documents; only a run of bad ones takes so many to fill a sequence
 MANY_UNKNOWN = 0.01  # share of the tokens
 
@@ -136,8 +136,11 @@ class TextFeed(Feed):
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore(state)
         self._offset = state["offset"]
-        if not (waiting := {age: (turn, *rest) for turn, age, *rest in state.get("middles", ())}):
+        # A middle's age is the number of records between its document and the feed's position.
+        waiting = {age: (turn, *rest) for turn, age, *rest in state.get("middles", ())}
+        if not waiting:
             return
+        # Read again from the oldest such document, to recover the token ids of every middle.
         self._items = self.stream.items(Position(*state["oldest"]), self._epochs)
         for age, item in zip(range(max(waiting), -1, -1), self._items, strict=False):
             if age in waiting:
@@ -167,20 +170,25 @@ class TextFeed(Feed):
         return middle.ids[middle.start - self._length : middle.start].astype(np.int64)
 
     def _packed(self, turn: int) -> np.ndarray | None:
+        """Fill a sequence with the next documents. Return None at the end of a finite feed."""
         parts = []
         missing = self._length
         while missing and (self._ahead or self._read_ahead()):
-            item, _, ids, _ = document = self._ahead[0]
-            if ids.ndim == 2 and ids.shape[1] > missing:
+            document = self._ahead[0]
+            item = document.item
+            ids = document.ids
+            is_conversation = ids.ndim == 2
+            if is_conversation and ids.shape[1] > missing:
                 break
             if self._offset or self._begin(document):
                 parts.append(ids[..., self._offset : self._offset + missing])
                 missing -= parts[-1].shape[-1]
                 self._offset += parts[-1].shape[-1]
-            whole = (ids.shape[-1] - self._offset) // self._length
-            if whole > 1 and self.stream.mixing.is_thorough:
+            whole_sequences = (ids.shape[-1] - self._offset) // self._length
+            if whole_sequences > 1 and self.stream.mixing.is_thorough:
+                # Set the middle aside, or this one document would fill whole batches.
                 start = self._offset
-                self._offset = self._offset + whole * self._length
+                self._offset += whole_sequences * self._length
                 self._middles[turn] = _Middle(
                     item.position, ids, self._serial, start, self._offset, item.span
                 )
@@ -189,14 +197,15 @@ class TextFeed(Feed):
             else:
                 self._position = item.position._replace(taken=item.position.taken + 1)
                 self._offset = 0
-                self._serial = self._serial + 1
+                self._serial += 1
                 self._ahead.popleft()
         if missing and not self._ahead:
             self._at_end()
         if missing == self._length:
             return None
         self.inspector.account.read["tokens"] += self._length - missing
-        if all(part.ndim == 1 for part in parts) and not (missing and self._ahead):
+        needs_padding = missing and self._ahead  # The next conversation did not fit.
+        if all(part.ndim == 1 for part in parts) and not needs_padding:
             return np.concatenate(parts, dtype=np.int64)
         padding = np.repeat([[self._encoder.end if self._encoder else 0], [IGNORED]], missing, 1)
         return np.concatenate([with_labels(part) for part in (*parts, padding)], axis=1)
@@ -209,7 +218,7 @@ class TextFeed(Feed):
         account = self.inspector.account
         name = item.record.name
         account.read["documents"] += 1 if isinstance(loaded.content, str) else 0
-        if item.position.epoch:
+        if item.position.epoch:  # Cuts and unknown tokens are counted in the first epoch only.
             return True
         for reason in cuts:
             account.note("cut", reason, name)
@@ -222,14 +231,15 @@ class TextFeed(Feed):
             self.inspector.account.note(
                 "cut", "tokens that the tokenizer does not know", name, count
             )
-        self._tokens = self._tokens + len(is_unknown)
-        self._unknown = self._unknown + count
+        self._tokens += len(is_unknown)
+        self._unknown += count
         if self._unknown > max(100, MANY_UNKNOWN * self._tokens) and not self._has_warned:
             self._has_warned = True
             log.warning(
                 "data: %.0f%% of the tokens of %s are unknown to the tokenizer, so their text is "
                 "lost: set task.module.tokenizer to one for this language",
-                *(100 * self._unknown / self._tokens, self.inspector.source),
+                100 * self._unknown / self._tokens,
+                self.inspector.source,
             )
 
     def _nears_end(self) -> bool:
@@ -242,16 +252,18 @@ class TextFeed(Feed):
             item, _, ids, _ = self._ahead[index]
             if item.position.epoch > self._position.epoch or index > MAX_AHEAD:
                 return True
-            tokens = tokens + ids.shape[-1]
-            index = index + 1
+            tokens += ids.shape[-1]
+            index += 1
         return False
 
     def _read_ahead(self) -> bool:
+        """Tokenize the next records together, and return whether there were any."""
         items = []
         size = 0
         for item in self._items:
             items.append(item)
-            if (size := size + item.record.size + 256) >= ENCODED_BYTES:  # empty ones count too
+            size += item.record.size + 256  # so that empty records count too
+            if size >= ENCODED_BYTES:
                 break
         self._ahead += self._encoded(items)
         return bool(items)

@@ -1,4 +1,4 @@
-"""Keeps the account of what one rank has read for training, in a file that outlives a restart."""
+"""Counts what one rank has read for training, and saves that `Account` across restarts."""
 
 from __future__ import annotations
 

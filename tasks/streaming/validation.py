@@ -29,16 +29,16 @@ def draw_validation(
     samples = list[Any]()
     feeds.sort(key=lambda feed: feed.stream.source.weight)  # large ones make up for small ones
     while feeds and len(samples) != count:
-        weight = sum(feed.stream.source.weight for feed in feeds)
+        weight_left = sum(feed.stream.source.weight for feed in feeds)
         for feed in list(feeds):
-            own = feed.stream.source.weight
+            feed_weight = feed.stream.source.weight
             quota = None
             if count is not None:
                 missing = count - len(samples)
-                quota = min(missing, max(1, round(missing * own / weight)))
+                quota = min(missing, max(1, round(missing * feed_weight / weight_left)))
             taken = _take(feed, quota)
             samples = samples + taken
-            weight = weight - own
+            weight_left = weight_left - feed_weight
             if len(taken) != quota:
                 feeds.remove(feed)
     if has_several:  # a contrastive loss depends on what shares a batch
@@ -63,9 +63,9 @@ def _bunches(source: Source) -> list[Source]:
     return [
         replace(
             source,
-            files=tuple(source.files[at] for at in own),
-            weight=float(sizes[own].sum()),
+            files=tuple(source.files[at] for at in indices),
+            weight=float(sizes[indices].sum()),
             layers=1,
         )
-        for own in np.array_split(by_name, min(MAX_FILES, len(by_name)))
+        for indices in np.array_split(by_name, min(MAX_FILES, len(by_name)))
     ]

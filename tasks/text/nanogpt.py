@@ -37,6 +37,7 @@ class NanoGPTModule(GPTModule):
             if isinstance(layer, nn.LayerNorm):
                 layer.register_parameter("bias", None)
             elif isinstance(layer, nn.Linear | nn.Embedding):
+                # As in GPT-2, the outputs that add up in the residual stream start smaller.
                 summed = 2 * config.depth if name.endswith(RESIDUAL_OUTPUTS) else 1
                 nn.init.normal_(layer.weight, std=INITIAL_STD / math.sqrt(summed))
         return model

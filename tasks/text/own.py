@@ -24,29 +24,31 @@ def own_documents(
     """Read the documents, without duplicates. Beyond `max_bytes` those with the lowest hashes are
     kept, which gives a fixed random sample and bounds the memory."""
     kept: dict[bytes, Document] = {}
-    held = total = count = 0
+    held_bytes = 0  # in `kept`
+    total_bytes = 0
+    count = 0
     seen: set[bytes] = set()
-    firsts: list[tuple[str, bytes]] = []  # to name one that is not used
+    firsts: list[tuple[str, bytes]] = []  # the first documents, to name one that is not used
     for order, document in _read(own, files, account):
         if document.digest in seen:
             account.note("skipped", "duplicate", document.name)
             continue
         seen.add(document.digest)
         kept[order] = document
-        firsts += [(document.name, document.digest)] if count < 1000 else []
-        size = len(document.text)
-        held = held + size
-        total = total + size
-        count = count + 1
-        if held > 2 * max_bytes:
+        if count < 1000:
+            firsts.append((document.name, document.digest))
+        held_bytes += len(document.text)
+        total_bytes += len(document.text)
+        count += 1
+        if held_bytes > 2 * max_bytes:
             kept = _lowest(kept, max_bytes)
-            held = max_bytes
+            held_bytes = max_bytes
             seen = {document.digest for document in kept.values()}
     used = list(_lowest(kept, max_bytes).values())
-    if total > max_bytes and used:
+    if total_bytes > max_bytes and used:
         reason = (
-            f"beyond task.data.max_bytes: {max_bytes / 1e6:.3g} of {total / 1e6:.3g} MB are used; "
-            "raise it, or stream all of it with task=causal_lm"
+            f"beyond task.data.max_bytes: {max_bytes / 1e6:.3g} of {total_bytes / 1e6:.3g} MB are "
+            "used; raise it, or stream all of it with task=causal_lm"
         )
         whole = {document.digest for document in used}
         name = next((name for name, digest in firsts if digest not in whole), used[-1].name)
@@ -77,9 +79,8 @@ def split_own(
     held_out = [document for document in documents if is_validation(document, percent)]
     if least_bytes <= _size(held_out) <= _size(documents) // 2:
         account.held_out = f"{len(held_out):,} of {len(documents):,} documents"
-        return [
-            document for document in documents if not is_validation(document, percent)
-        ], held_out
+        train = [document for document in documents if not is_validation(document, percent)]
+        return train, held_out
     account.held_out = f"the last {percent}% of each document"
     halves = [_cut(document, len(document.text) * (100 - percent) // 100) for document in documents]
     return [head for head, _ in halves if head.text], [end for _, end in halves if end.text]
@@ -105,14 +106,16 @@ def _read(
 
 def _lowest(documents: dict[bytes, Document], max_bytes: int) -> dict[bytes, Document]:
     """Keep the documents with the lowest keys, up to `max_bytes`. The last one is cut to fit."""
-    found = {}
-    left = max_bytes
+    kept = {}
+    bytes_left = max_bytes
     for key in sorted(documents):
-        if (head := _cut(documents[key], left)[0]).text:
-            found[key] = head
-        if (left := left - len(documents[key].text)) <= 0:
+        head, _ = _cut(documents[key], bytes_left)
+        if head.text:
+            kept[key] = head
+        bytes_left -= len(documents[key].text)
+        if bytes_left <= 0:
             break
-    return found
+    return kept
 
 
 def _cut(document: Document, size: int) -> tuple[Document, Document]:
@@ -120,8 +123,9 @@ def _cut(document: Document, size: int) -> tuple[Document, Document]:
     text = document.text
     if document.is_ids:
         size -= size % IDS.itemsize
-    while not document.is_ids and 0 < size < len(text) and text[size] & 0xC0 == 0x80:
-        size -= 1
+    else:
+        while 0 < size < len(text) and text[size] & 0xC0 == 0x80:  # a continuation byte of UTF-8
+            size -= 1
     return replace(document, text=text[:size]), replace(document, text=text[size:])
 
 
