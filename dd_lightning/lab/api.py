@@ -86,22 +86,26 @@ def launch(config: DictConfig | Mapping[str, Any], folder: str | os.PathLike[str
     """
     check_run_folder("folder", str(folder))
     path = Path(folder).expanduser().resolve()
-    whole = copy.deepcopy(config) if isinstance(config, DictConfig) else DictConfig(dict(config))
-    with read_write(whole), open_dict(whole):
-        if "hydra" not in whole:
-            whole.hydra = compose().hydra
-            whole.hydra.runtime.choices = {}  # The caller's choices are unknown.
-        if whole.mode == "simulate" and whole.evaluate.get("points") is None:
-            whole.evaluate.points = CURVE_POINTS
-    settings = OmegaConf.masked_copy(whole, [str(key) for key in whole if key != "hydra"])
+    full_config = (
+        copy.deepcopy(config) if isinstance(config, DictConfig) else DictConfig(dict(config))
+    )
+    with read_write(full_config), open_dict(full_config):
+        if "hydra" not in full_config:
+            full_config.hydra = compose().hydra
+            full_config.hydra.runtime.choices = {}  # The caller's choices are unknown.
+        if full_config.mode == "simulate" and full_config.evaluate.get("points") is None:
+            full_config.evaluate.points = CURVE_POINTS
+    settings = OmegaConf.masked_copy(
+        full_config, [str(key) for key in full_config if key != "hydra"]
+    )
     values: Any = OmegaConf.to_container(settings)
-    overrides = _still_true(list(whole.hydra.overrides.task), values)
-    _check(whole, values, overrides)
+    overrides = _still_true(list(full_config.hydra.overrides.task), values)
+    _check(full_config, values, overrides)
     if not holds_run(path):
         (path / ".hydra").mkdir(parents=True, exist_ok=True)
         for name, record in (("config.yaml", values), ("overrides.yaml", overrides)):
             write_atomically(path / ".hydra" / name, OmegaConf.to_yaml(mask(record)))
-    with _as_hydra_job(whole, path):
+    with _as_hydra_job(full_config, path):
         run_experiment(settings)
     return path
 
@@ -135,6 +139,7 @@ def simulate(
         if folder is None:
             folder = stack.enter_context(tempfile.TemporaryDirectory())
         path = Path(folder).expanduser()
+        # Turn the report off now, and restore the context variable when the stack closes.
         stack.callback(DRAWS_SIMULATION.reset, DRAWS_SIMULATION.set(False))
         stack.enter_context(redirect_stdout(io.StringIO()))
         try:
@@ -148,8 +153,8 @@ def simulate(
 def _still_true(overrides: list[str], values: Mapping[str, Any]) -> list[str]:
     """Drop the overrides that the caller has changed since, because tables would show them."""
     settings = flatten(values)
-    given = given_values(overrides)
-    changed = [name for name, value in given.items() if settings.get(name, value) != value]
+    overridden = given_values(overrides)
+    changed = [name for name, value in overridden.items() if settings.get(name, value) != value]
     return [word for word in overrides if name_of(word) not in changed]
 
 

@@ -1,4 +1,4 @@
-"""Fits Hydra to our commands: its reader of YAML, its records' secrets, and its argument parser."""
+"""Adapts Hydra to our commands: our YAML reader, masked secrets, and a fix for Python 3.14."""
 
 from __future__ import annotations
 

@@ -29,8 +29,9 @@ def poison(module: nn.Module, values: str, factor: float | None = None) -> None:
     ]
     if values == "bit":
         largest = max(trained, key=torch.numel)
-        weight = largest[(0,) * largest.ndim]
-        weight.view(INTEGERS[weight.itemsize]).bitwise_or_(1 << (8 * weight.itemsize - 2))
+        weight = largest[(0,) * largest.ndim]  # a view of its first element
+        top_exponent_bit = 1 << (8 * weight.itemsize - 2)  # the one below the sign
+        weight.view(INTEGERS[weight.itemsize]).bitwise_or_(top_exponent_bit)
         return
     for parameter in trained:
         parameter.mul_(float("nan") if values == "nan" else factor or HUGE)
@@ -48,9 +49,10 @@ class Poisoning:
         self._left = steps or 1
         self._hooks = []
         self._rates: list[tuple[dict[str, Any], Any]] = []
-        for optimizer in module.trainer.optimizers if values == "rate" else ():
-            self._hooks.append(optimizer.register_step_pre_hook(self._raise_rates))
-            self._hooks.append(optimizer.register_step_post_hook(self._restore_rates))
+        if values == "rate":
+            for optimizer in module.trainer.optimizers:
+                self._hooks.append(optimizer.register_step_pre_hook(self._raise_rates))
+                self._hooks.append(optimizer.register_step_post_hook(self._restore_rates))
         self.goes_on()
 
     def goes_on(self) -> bool:

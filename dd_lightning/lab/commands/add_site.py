@@ -25,6 +25,6 @@ def main(argv: list[str]) -> None:
         metavar="KEY=VALUE",
         help="Give the site's settings, with the keys of sites.yaml.",
     )
-    given = parser.parse_args(argv)
-    run = local_path("RUN", given.run)
-    print(*add_site(run, given.name, parse_entry(given.settings)), sep="\n")
+    arguments = parser.parse_args(argv)
+    run = local_path("RUN", arguments.run)
+    print(*add_site(run, arguments.name, parse_entry(arguments.settings)), sep="\n")

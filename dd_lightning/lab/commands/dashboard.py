@@ -67,15 +67,15 @@ def main(argv: list[str]) -> int:
     command = [sys.executable, "-c", AIM, "up", "--repo", str(arguments.repo)]
     command += ["--host", arguments.host, "--port", str(arguments.port)]
     log = arguments.repo / ".aim" / "dashboard.log"
-    said = False
+    has_printed_url = False
     with Interrupt() as interrupt:
         # `aim up` starts a server that outlives it; a Child is ended with all that it started
         child = Child("aim", command, log, scrubbed_environment(threads=1))
         print(f"Aim starts, which takes some seconds (Ctrl-C ends it; log: {log})", flush=True)
         while not interrupt.requested and child.wait(WATCH_S) is None:
-            if not said and _answers(arguments.host, arguments.port):
+            if not has_printed_url and _answers(arguments.host, arguments.port):
                 print(_opening(f"http://{arguments.host}:{arguments.port}", shown), flush=True)
-                said = True
+                has_printed_url = True
         end_all([[child]], END_S, END_S)
     if not interrupt.requested:
         print(f"{child.description()}:\n{child.tail()}", file=sys.stderr)

@@ -17,8 +17,8 @@ from dd_lightning.lab.simulate.estimate_defaults import BATCH_TOKENS, DEFAULT_ME
 
 def money(text: str) -> float:
     """Read `2.5` or `$2.5`."""
-    found = MONEY.fullmatch(text)
-    return float(found[1] if found else text)
+    match = MONEY.fullmatch(text)
+    return float(match[1] if match else text)
 
 
 def make_parser() -> argparse.ArgumentParser:

@@ -65,19 +65,22 @@ class Workloads:
         self._counted: dict[str, Workload] = {}
 
     def of(self, own: Mapping[str, Any]) -> Workload:
+        """Return the workload for `own`, the run's settings with one site's overrides."""
         if self._parameters:
             caveat = "The model counts as a dense language model. Name your task to count its own."
-            found = Workload(None, FLOP_A_TOKEN * self._parameters, caveat=caveat)
+            workload = Workload(None, FLOP_A_TOKEN * self._parameters, caveat=caveat)
         else:
-            if (key := repr([own["task"], _batch_of(own)])) not in self._counted:
+            key = repr([own["task"], _batch_of(own)])
+            if key not in self._counted:
                 self._counted[key] = _count(own)
-            found = self._counted[key]
+            workload = self._counted[key]
         if self._tokens is None:
-            return found
-        return replace(found, tokens=self._tokens * _batch_of(own) / self._batch)
+            return workload
+        return replace(workload, tokens=self._tokens * _batch_of(own) / self._batch)
 
 
 def _count(values: Mapping[str, Any]) -> Workload:
+    """Count the FLOPs and activations of a batch, or else assume a dense language model."""
     from dd_lightning.tasks.models.cost import count_batch  # imports torch
 
     module = _shapes(values)
@@ -106,6 +109,7 @@ def _count(values: Mapping[str, Any]) -> Workload:
 
 
 def _shapes(values: Mapping[str, Any]) -> Any:
+    """Build the task's module, on the meta device if it supports that."""
     from dd_lightning.lab.launch import build_module
 
     module = build_module(values)

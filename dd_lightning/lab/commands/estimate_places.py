@@ -51,14 +51,19 @@ def region_of(name: str, site: Site, network: WanProfile) -> str:
 def places_of(sites: Mapping[str, Site], network: WanProfile) -> Places:
     """Put each site into its region. One without a region, or with `mbit_s`, is its own place."""
     regions = {name: region_of(name, site, network) for name, site in sites.items() if site.region}
-    said = [f"Links between regions are those of network={network.name}."] * network.needs_proxy
+    assumptions = []
+    if network.needs_proxy:
+        assumptions.append(f"Links between regions are those of network={network.name}.")
     if network.needs_proxy and not regions:
         regions = {name: network.region_of(index) for index, name in enumerate(sites)}
-        said.append(f"The sites name no region, and are put into {', '.join(regions.values())}.")
+        assumptions.append(
+            f"The sites name no region, and are put into {', '.join(regions.values())}."
+        )
     places = {
         name: regions[name] if name in regions and not site.mbit_s else f"site {name}"
         for name, site in sites.items()
     }
+    # By place: its region, and the bandwidth of its own line. Either may be unknown.
     ends: dict[str, tuple[str | None, float | None]] = {
         region: (region, None) for region in network.regions
     }
@@ -68,27 +73,30 @@ def places_of(sites: Mapping[str, Site], network: WanProfile) -> Places:
         if b not in network.regions and (link := _link(network, ends[a], ends[b])):
             links[a, b] = link
     if nowhere := [name for name in sites if name not in regions]:
-        said.append(
+        assumptions.append(
             f"There is no region for {', '.join(nowhere)}, so the plan assumes round trips of "
             f"{ASSUMED.rtt_ms:g} ms, and {ASSUMED.up_mbit_s:g} Mbit/s unless a site gives `mbit_s`."
         )
     for place in dict.fromkeys(places.values()):
-        if len(together := [name for name in sites if places[name] == place]) > 1:
-            said.append(
+        together = [name for name in sites if places[name] == place]
+        if len(together) > 1:
+            assumptions.append(
                 f"{', '.join(together)} count as one data centre, with fast links and free traffic "
                 "inside it. If they are apart, give each its bandwidth as `mbit_s`."
             )
-    found = replace(network, regions=(*ends,), links=links, learner_regions=(*places.values(),))
-    return Places(found, said)
+    with_places = replace(
+        network, regions=(*ends,), links=links, learner_regions=(*places.values(),)
+    )
+    return Places(with_places, assumptions)
 
 
 def _link(network: WanProfile, *ends: tuple[str | None, float | None]) -> Link | None:
     """Return the link between two places, each given by its region and its own bandwidth."""
     (a, _), (b, _) = ends
-    stated = (own if region else own or ASSUMED.up_mbit_s for region, own in ends)
-    most = min(rate for rate in stated if rate)
+    stated = (mbit_s if region else mbit_s or ASSUMED.up_mbit_s for region, mbit_s in ends)
+    max_mbit_s = min(rate for rate in stated if rate)
     if a is None or b is None:
-        return replace(network.unnamed(ASSUMED), up_mbit_s=most, down_mbit_s=most)
+        return replace(network.unnamed(ASSUMED), up_mbit_s=max_mbit_s, down_mbit_s=max_mbit_s)
     if a == b:
         link = network.links.get((a, a), network.unnamed(SAME_REGION))
     elif (a, b) in network.links or (b, a) in network.links:
@@ -96,5 +104,7 @@ def _link(network: WanProfile, *ends: tuple[str | None, float | None]) -> Link |
     else:
         return None
     return replace(
-        link, up_mbit_s=min(most, link.up_mbit_s), down_mbit_s=min(most, link.down_mbit_s)
+        link,
+        up_mbit_s=min(max_mbit_s, link.up_mbit_s),
+        down_mbit_s=min(max_mbit_s, link.down_mbit_s),
     )

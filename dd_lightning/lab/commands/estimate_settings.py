@@ -57,12 +57,12 @@ def left_out(keys: Iterable[str], settings: Settings, also_used: Iterable[str]) 
     values = settings.values
     of_mode = OF_SIMULATION if values["mode"] == "simulate" else ()
     used = (*USED, *also_used, *of_mode)
-    found = [key for key in keys if key not in GROUPS and not is_below(key, used)]
+    unused = [key for key in keys if key not in GROUPS and not is_below(key, used)]
     events = ["network.outages", *(f"simulate.{n}" for n in ("trace", "jitter", "joins", "leaves"))]
-    found += [key for key in events if value_at(values, key)]
+    unused += [key for key in events if value_at(values, key)]
     if settings.faults.kinds:
-        found.append("chaos")
-    own = {name: site.overrides for name, site in sites_of(values).items()}
+        unused.append("chaos")
+    site_overrides = {name: site.overrides for name, site in sites_of(values).items()}
     data = (f"task.data.{name}" for name in (*DATA_FILES, "validation"))  # any site has some
     of_sites = (
         "learner.name",
@@ -70,9 +70,9 @@ def left_out(keys: Iterable[str], settings: Settings, also_used: Iterable[str]) 
         *data,
         *(key for key in (*BATCH, "task") if is_below(key, used)),
     )
-    for name, overrides in (own | (values["learner"].get("overrides") or {})).items():
-        found += [f"{key} of {name}" for key in flatten(overrides) if not is_below(key, of_sites)]
-    return list(dict.fromkeys(found))
+    for name, overrides in (site_overrides | (values["learner"].get("overrides") or {})).items():
+        unused += [f"{key} of {name}" for key in flatten(overrides) if not is_below(key, of_sites)]
+    return list(dict.fromkeys(unused))
 
 
 def check_currency(sites: object, words: Iterable[str]) -> None:
@@ -93,24 +93,24 @@ def machines_of(settings: Settings, step_s: float, gpu_memory: float) -> list[Ma
     """Return each learner's machine, for a run whose sites name no GPUs."""
     values = settings.values
     experiment = settings.experiment
-    found = []
+    machines = []
     speeds = (experiment.mode == "simulate" and experiment.simulate.speeds) or (1.0,)
     sites = list(sites_of(values).values())
     for index in range(experiment.learners):
-        own = learner_values(values, str(index))
+        own_values = learner_values(values, str(index))
         job = settings.launcher.learner
-        own_s = None
+        own_step_s = None
         if sites:
             site = sites[index]
-            own = site.applied_to(values)
+            own_values = site.applied_to(values)
             job = site.job
-            own_s = site.step_s
+            own_step_s = site.step_s
         nodes = nodes_of(job)
-        ranks = _booked_gpus(job) or nodes * own["learner"]["devices"]
-        is_sharded = ranks > 1 and own["learner"]["name"].startswith("fsdp")
-        own_s = own_s or step_s / speeds[index % len(speeds)]
-        found.append(Machine(own_s, ranks, nodes, is_sharded, gpu_memory))
-    return found
+        ranks = _booked_gpus(job) or nodes * own_values["learner"]["devices"]
+        is_sharded = ranks > 1 and own_values["learner"]["name"].startswith("fsdp")
+        own_step_s = own_step_s or step_s / speeds[index % len(speeds)]
+        machines.append(Machine(own_step_s, ranks, nodes, is_sharded, gpu_memory))
+    return machines
 
 
 def regions_of(settings: Settings, network: WanProfile) -> tuple[str, ...]:
@@ -135,8 +135,8 @@ def candidates_of(
         step_s, egress_price: of a site that gives none.
     """
     sites = sites_of(settings.values)
-    found = []
-    said = []
+    candidates = []
+    assumptions = []
     with all_faults() as noted:
         for name, site in sites.items():
             with noted():
@@ -146,14 +146,16 @@ def candidates_of(
                     region_of(name, site, network)
     places = places_of(sites, network)
     for (name, site), place in zip(sites.items(), places.network.learner_regions, strict=True):
-        own = site.applied_to(settings.values)
+        site_values = site.applied_to(settings.values)
         gpus = site.own_gpus
         assert gpus is not None
-        ranks = _booked_gpus(site.job) or site.nodes * own["learner"]["devices"]
+        ranks = _booked_gpus(site.job) or site.nodes * site_values["learner"]["devices"]
         if ranks < gpus.number and not settings.experiment.is_script:
-            said.append(f"{name} trains on {ranks} of its GPUs, because of its learner.devices.")
+            assumptions.append(
+                f"{name} trains on {ranks} of its GPUs, because of its learner.devices."
+            )
             gpus = gpus._replace(number=ranks)
-        work = workloads.of(own)
+        work = workloads.of(site_values)
         measured_s = site.step_s or step_s
         if work.tokens is None:
             raise SettingError(
@@ -161,7 +163,7 @@ def candidates_of(
                 "of one GPU in a step."
             )
         if work.caveat and not measured_s:
-            said.append(work.caveat)
+            assumptions.append(work.caveat)
         learner = site.learner.get("name", settings.experiment.learner.name)
         candidate = Candidate(
             name=name,
@@ -175,12 +177,12 @@ def candidates_of(
             egress_price=egress_price if site.egress_price is None else site.egress_price,
             work=work,
             mbit_s=site.mbit_s,
-            autocasts=not str(own["trainer"].get("precision")).endswith(WITHOUT_AUTOCAST),
+            autocasts=not str(site_values["trainer"].get("precision")).endswith(WITHOUT_AUTOCAST),
         )
-        found.append(candidate)
+        candidates.append(candidate)
     if len(sites) > 1:
-        said += places.assumptions
-    return found, Places(places.network, list(dict.fromkeys(said)))
+        assumptions += places.assumptions
+    return candidates, Places(places.network, list(dict.fromkeys(assumptions)))
 
 
 def _check_gpus(name: str, site: Site) -> None:
@@ -193,5 +195,5 @@ def _check_gpus(name: str, site: Site) -> None:
 
 def _booked_gpus(job: Mapping[str, Any] | None) -> int:
     """Return the GPUs that the options of a job book on all its nodes; 0 if they do not say."""
-    each: int = gpus_per_node(job or {}) or math.ceil((job or {}).get("num_gpus") or 0)
-    return each * nodes_of(job)
+    per_node: int = gpus_per_node(job or {}) or math.ceil((job or {}).get("num_gpus") or 0)
+    return per_node * nodes_of(job)

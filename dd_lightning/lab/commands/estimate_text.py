@@ -1,4 +1,4 @@
-"""What `dd-lightning estimate` prints."""
+"""Formats the output of `dd-lightning estimate`: a plan for sites, and a run's network load."""
 
 from __future__ import annotations
 
@@ -69,9 +69,10 @@ def about_batch(plan: Plan) -> str:
     """Name the batch that a plan assumes, which its command does not set."""
     tokens = {row.site.name: f"{row.site.work.tokens:,.0f}" for row in plan.sites if row.fits}
     first, *others = set(tokens.values())
-    each = ", ".join(f"{count} at {name}" for name, count in tokens.items()) if others else first
+    batches = ", ".join(f"{count} at {name}" for name, count in tokens.items()) if others else first
     return (
-        f"Set the batch to the planned tokens for each GPU and step, accumulation included: {each}."
+        "Set the batch to the planned tokens for each GPU and step, accumulation included: "
+        f"{batches}."
     )
 
 
@@ -91,8 +92,10 @@ def _show_sites(plan: Plan) -> None:
     rows = [("site", "GPUs", "learner", "GPU memory", "step", "tokens", "the run without it")]
     for row in plan.sites:
         site = row.site
-        kept = f" + {site.work.activation_bytes / 1e9:,.0f}" if site.work.activation_bytes else ""
-        memory = f"{row.gpu_bytes / 1e9:,.0f}{kept} of {site.gpus.memory_gb:g} GB"
+        activations = (
+            f" + {site.work.activation_bytes / 1e9:,.0f}" if site.work.activation_bytes else ""
+        )
+        memory = f"{row.gpu_bytes / 1e9:,.0f}{activations} of {site.gpus.memory_gb:g} GB"
         share = f"{rates[site.name] / (sum(rates.values()) or 1):.0%}" if row.fits else "-"
         without = _cost(row.without) if row.without else "-"
         step = f"{site.step_s:.3g} s"

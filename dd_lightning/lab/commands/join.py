@@ -37,15 +37,15 @@ from dd_lightning.transport.keys import make_private_folder
 
 def main(argv: list[str]) -> int:
     """Run the site, and return the last exit code of its learner."""
-    given = _parser().parse_intermixed_args(argv)
-    if given.wait is not None and not given.wait >= 0:
-        raise refuse("--wait", given.wait, "seconds >= 0")
-    parent = local_path("--folder", given.folder).expanduser().absolute()
-    if is_syncer_file(path := local_path("FILE", given.file)):
-        if given.check or given.background or given.stop:
+    arguments = _parser().parse_intermixed_args(argv)
+    if arguments.wait is not None and not arguments.wait >= 0:
+        raise refuse("--wait", arguments.wait, "seconds >= 0")
+    parent = local_path("--folder", arguments.folder).expanduser().absolute()
+    if is_syncer_file(path := local_path("FILE", arguments.file)):
+        if arguments.check or arguments.background or arguments.stop:
             raise SettingError(f"{path} is a syncer's file, which takes only --folder and --once.")
-        return run_syncer(path.absolute(), parent, given.settings, given.once)
-    read = functools.partial(_read, given, parent, os.environ.get("DD_PROXY"))
+        return run_syncer(path.absolute(), parent, arguments.settings, arguments.once)
+    read = functools.partial(_read, arguments, parent, os.environ.get("DD_PROXY"))
     watch = FileWatch(path, read)
     file = watch.new_file() or read(path)  # which says why there is none
     folder = parent / file.stem
@@ -54,13 +54,13 @@ def main(argv: list[str]) -> int:
     except OSError as error:
         fix = f"{error.strerror}."
         raise refuse(f"site {file.name}: --folder", str(parent), "a writable one", fix) from error
-    if given.tunnel is not None:
-        ports = range(given.tunnel, given.tunnel + file.settings.get("syncers", 1))
+    if arguments.tunnel is not None:
+        ports = range(arguments.tunnel, arguments.tunnel + file.settings.get("syncers", 1))
         write_addresses(folder, [f"tcp://127.0.0.1:{port}" for port in ports])
-    wait_s = file.settings["timeouts"]["connect"] if given.wait is None else given.wait
+    wait_s = file.settings["timeouts"]["connect"] if arguments.wait is None else arguments.wait
     with Interrupt() as interrupt:
         runner = SiteRunner(file, parent, wait_s, interrupt, watch)
-        entry = parse_entry(given.settings)
+        entry = parse_entry(arguments.settings)
         if entry.get("setup") and file.settings["launcher"]["name"] == "local":
             runner.site.say("setup has no effect without slurm or ray. Run it before `join`")
         for key in sorted(entry.keys() & OF_A_PLAN):
@@ -68,7 +68,7 @@ def main(argv: list[str]) -> int:
             runner.site.say(
                 f"{key} only describes a site for a plan, and has no effect here{advice}"
             )
-        return _exit_code(runner, lambda: _carry_out(given, runner, interrupt))
+        return _exit_code(runner, lambda: _carry_out(arguments, runner, interrupt))
 
 
 def _read(given: argparse.Namespace, parent: Path, proxy: str | None, path: Path) -> SiteFile:
@@ -84,6 +84,7 @@ def _read(given: argparse.Namespace, parent: Path, proxy: str | None, path: Path
 
 
 def _carry_out(given: argparse.Namespace, runner: SiteRunner, interrupt: Interrupt) -> int:
+    """Do what the flags ask: stop, attach, check or run the site. Return the exit code."""
     if given.stop:
         return background.stop(runner)
     if given.background:

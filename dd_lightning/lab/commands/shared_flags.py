@@ -41,7 +41,7 @@ def folder_setting(given: str, key: str = "hydra.run.dir") -> str:
 
 def as_settings(words: Sequence[str]) -> list[str]:
     """Replace `--learners`, `--sites`, `--folder` and counts such as 3B in a command line."""
-    found = []
+    kept = []
     settings = []
     rest = iter(words)
     for word in rest:
@@ -50,15 +50,18 @@ def as_settings(words: Sequence[str]) -> list[str]:
             if key.lstrip("+") in COUNTS and value[-1:].isalpha():
                 with contextlib.suppress(ValueError):  # as null; the setting's own check follows
                     word = f"{key}={count(value)}"
-            found.append(word)
-        elif not (value := value if equals else next(rest, "")) or value.startswith("-"):
+            kept.append(word)
+            continue
+        if not equals:
+            value = next(rest, "")
+        if not value or value.startswith("-"):
             raise SettingError(f"{key} has no value; give it as {key} VALUE.")
-        elif key == "--learners":
+        if key == "--learners":
             settings += [f"learners={value}"]
         elif key == "--sites":
             settings += ["launcher=sites", sites_setting(value)]
         else:  # an experiment's file may make the launch a sweep
             settings += [folder_setting(value), folder_setting(value, "hydra.sweep.dir")]
     # Hydra takes settings only in one stretch, with no flag between them.
-    first = next((at for at, word in enumerate(found) if re.match(r"[^-].*=", word)), 0)
-    return [*found[:first], *settings, *found[first:]]
+    first = next((at for at, word in enumerate(kept) if re.match(r"[^-].*=", word)), 0)
+    return [*kept[:first], *settings, *kept[first:]]

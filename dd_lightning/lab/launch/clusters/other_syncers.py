@@ -1,4 +1,4 @@
-"""The head job's view of the syncers that are jobs of their own on a cluster."""
+"""Lets a cluster run's head job watch and stop the further syncers, which are jobs of their own."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from dd_lightning.transport import (
     part_folder,
 )
 
-ASK_S = 5.0
-LOOK_S = 0.5
-END_S = 10.0  # they have nothing to save
+ASK_S = 5.0  # the timeout of a request to a syncer
+LOOK_S = 0.5  # the pause between two polls
+END_S = 10.0  # the wait for their end, which is short since they have nothing to save
 
 
 class OtherSyncers:
-    """Follows these jobs by their files in the run's folder, and ends them with the run."""
+    """Follows the further syncers by their jobs' exit code files, and ends them with the run."""
 
     def __init__(self, settings: Settings, folder: Path) -> None:
         self._folder = folder
@@ -37,8 +37,10 @@ class OtherSyncers:
     def _codes(self) -> dict[int, int]:
         """Return the exit codes of the jobs that have ended for good."""
         files = {index: syncer_job(self._folder, index) for index in self._numbers}
-        said = {index: file.read_text().strip() for index, file in files.items() if file.exists()}
-        return {index: int(code) for index, code in said.items() if code}
+        contents = {
+            index: file.read_text().strip() for index, file in files.items() if file.exists()
+        }
+        return {index: int(code) for index, code in contents.items() if code}
 
     def running(self) -> list[int]:
         """Return the numbers of the syncers whose jobs are queued or running."""
@@ -55,19 +57,19 @@ class OtherSyncers:
         time.sleep(seconds)
 
     def _tell_to_stop(self) -> None:
-        """End those that have missed the first syncer's last word, and can be reached."""
+        """Send `stop` to the reachable syncers that have missed the first one's last message."""
         key = key_file(self._folder / KEYS, OPERATOR, OPERATOR)
         for index in self.running():
             keys = load_dial_keys(key) if key.exists() else None
             with contextlib.suppress(OSError):  # it is queued, or has just ended
                 address = locate(str(part_folder(self._folder, index, self._count)))
-                found = lookup(str(address), ASK_S)
-                channel = OperatorChannel(found, connect_timeout_s=ASK_S, keys=keys)
+                endpoint = lookup(str(address), ASK_S)
+                channel = OperatorChannel(endpoint, connect_timeout_s=ASK_S, keys=keys)
                 with contextlib.closing(channel):
                     channel.ask("stop", ASK_S)
 
     def end(self) -> None:
-        """Let them end in order, once the first has. Jobs that take longer are cancelled later."""
+        """Stop the syncers after the first has ended. Jobs that take longer are cancelled later."""
         until_s = time.monotonic() + END_S
         while self.running() and time.monotonic() < until_s:
             self._tell_to_stop()

@@ -135,9 +135,9 @@ class Job:
         # Ray starts its workers with SIGINT blocked, and children inherit that
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         shell = ("bash", "-c", f"{self.setup}\nexec {shlex.join(self.command)}")
-        own = {**self.environment, "DD_RETURNS": "true"}  # Ray starts it again
+        variables = {**self.environment, "DD_RETURNS": "true"}  # Ray starts it again
         began_s = time.monotonic()
-        child = Child(self.name, shell, self.log, scrubbed_environment(self.threads, own))
+        child = Child(self.name, shell, self.log, scrubbed_environment(self.threads, variables))
         while (code := child.wait(WAIT_S)) is None:
             pass
         child.kill()  # what it may have started itself
@@ -156,8 +156,12 @@ class Job:
 
         def on(index: int, function: Any) -> Any:
             place = PlacementGroupSchedulingStrategy(group, index)
-            own = {**nodes.options_of(index), "max_retries": 0, "scheduling_strategy": place}
-            return ray.remote(function).options(**own)
+            task_options = {
+                **nodes.options_of(index),
+                "max_retries": 0,
+                "scheduling_strategy": place,
+            }
+            return ray.remote(function).options(**task_options)
 
         try:
             ray.get(group.ready())
@@ -177,6 +181,7 @@ class Job:
             remove_placement_group(group)  # ends the parts that are left
 
     def _part(self, nodes: Nodes, index: int, host: str, port: int) -> Job:
+        """Return the job of one node, which runs the command under torchrun."""
         ranks = ("--nnodes", nodes.count, "--node-rank", index, "--nproc-per-node", nodes.ranks)
         master = ("--master-addr", host, "--master-port", port)
         command = (self.command[0], *TORCHRUN, *map(str, (*ranks, *master)), *self.command[1:])

@@ -100,12 +100,12 @@ class BatchScripts:
         """Return the `sbatch` options for `HEAD`, `SHARD` or `LEARNER`. The user's come first."""
         launcher = self._settings.launcher
         experiment = self._settings.experiment
-        given = launcher.learner or {}
+        user_options = launcher.learner or {}
         if part != LEARNER:
-            given = syncer_options(self._settings, index=int(part == SHARD))
-        given = {str(name).replace("-", "_"): value for name, value in given.items()}
+            user_options = syncer_options(self._settings, index=1 if part == SHARD else 0)
+        user_options = {str(name).replace("-", "_"): value for name, value in user_options.items()}
         logs = str(self._folder).replace("%", "%%")  # sbatch replaces %j and the like
-        own: dict[str, Any] = {
+        defaults: dict[str, Any] = {
             "job_name": self._names[part],
             "output": f"{logs}/{HEAD}.log" if part == HEAD else f"{logs}/{LEARNER}-%a.log",
             "open_mode": "append",
@@ -113,18 +113,22 @@ class BatchScripts:
             "signal": "B:USR1@60",
         }
         if part == HEAD:
-            return own | {"ntasks": 1} | given
+            return defaults | {"ntasks": 1} | user_options
         if part == SHARD:
             array = {"array": f"1-{experiment.syncers - 1}", "output": f"{logs}/{HEAD}-%a.log"}
-            return own | {"ntasks": 1} | array | given
-        own["array"] = f"0-{experiment.learners - 1}"
-        if not given.keys() & {"ntasks", "ntasks_per_gpu"}:
-            own["ntasks_per_node"] = gpus_per_node(given) or experiment.learner.devices
-            names_cpus = given.keys() & {"cpus_per_gpu", "exclusive", "ntasks_per_node"}
-            if gpus_per_node(given) and not names_cpus:
-                own["cpus_per_task"] = CPUS_PER_GPU
-        has_gpus = bool(gpus_per_node(given) or given.get("gpus_per_task") or given.get("gpus"))
-        options = own | given
+            return defaults | {"ntasks": 1} | array | user_options
+        defaults["array"] = f"0-{experiment.learners - 1}"
+        if not user_options.keys() & {"ntasks", "ntasks_per_gpu"}:
+            defaults["ntasks_per_node"] = gpus_per_node(user_options) or experiment.learner.devices
+            names_cpus = user_options.keys() & {"cpus_per_gpu", "exclusive", "ntasks_per_node"}
+            if gpus_per_node(user_options) and not names_cpus:
+                defaults["cpus_per_task"] = CPUS_PER_GPU
+        has_gpus = bool(
+            gpus_per_node(user_options)
+            or user_options.get("gpus_per_task")
+            or user_options.get("gpus")
+        )
+        options = defaults | user_options
         ranks = ranks_per_node(options)
         nodes = _least(options, "nodes")
         # Slurm books the same on all nodes of a job, so each gets what the first needs.
@@ -250,8 +254,8 @@ def ranks_per_node(options: Mapping[str, Any]) -> int:
 
 def _least(options: Mapping[str, Any], name: str) -> int:
     """Return an option's number, or the lower end of a range such as `nodes=2-4`; by default 1."""
-    found = re.match(r"[1-9]\d*", str(options.get(name)))
-    return int(found[0]) if found else 1
+    match = re.match(r"[1-9]\d*", str(options.get(name)))
+    return int(match[0]) if match else 1
 
 
 def _joined(value: Any) -> str:

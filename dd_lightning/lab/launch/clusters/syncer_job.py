@@ -1,4 +1,4 @@
-"""What the syncer's job asks Slurm or Ray for."""
+"""Works out the cores and memory that a syncer's job requests from Slurm or Ray."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def syncer_options(settings: Settings, index: int = 0) -> dict[str, Any]:
 
     launcher = settings.launcher
     parameters = settings.launcher.parameters or 0
-    given = {str(name).replace("-", "_"): value for name, value in (launcher.syncer or {}).items()}
+    options = {
+        str(name).replace("-", "_"): value for name, value in (launcher.syncer or {}).items()
+    }
     config = with_expected_merge(settings.syncer_for(parameters), settings.values)
     request = request_for(
         config, parameters, settings.experiment.syncers, has_half_weights=has_half_weights(settings)
@@ -48,9 +50,9 @@ def syncer_options(settings: Settings, index: int = 0) -> dict[str, Any]:
     evaluator = evaluator_memory(settings, parameters, launcher.frozen_parameters or 0)
     memory = request.memory_bytes + (evaluator if index == 0 else 0)
     cores = "num_cpus" if launcher.name == "ray" else "cpus_per_task"
-    if given.get(cores) == AUTO:
-        given[cores] = request.cores
-    return with_memory(settings, given, memory)
+    if options.get(cores) == AUTO:
+        options[cores] = request.cores
+    return with_memory(settings, options, memory)
 
 
 def about_syncer_job(settings: Settings) -> str:

@@ -34,7 +34,7 @@ def with_open_keys(words: Iterable[str]) -> list[str]:
     A setting of the syncer may also have its bare name, as the syncer's warnings print it.
     """
     words = list(words)
-    found = []
+    result = []
     resumes = _resumes(words)  # A resume need not name the run's launcher and task again.
     for word in words:
         key, equals, value = word.partition("=")
@@ -42,8 +42,8 @@ def with_open_keys(words: Iterable[str]) -> list[str]:
             key = f"{GROUP}.{key}"
         word = f"{stored_key(key)}{equals}{value}"
         is_open = word.startswith(OPEN_KEYS) or (resumes and May.ADD in permissions_of(key))
-        found.append(f"++{word}" if is_open else word)
-    return found
+        result.append(f"++{word}" if is_open else word)
+    return result
 
 
 def _resumes(words: Iterable[str]) -> bool:
@@ -59,12 +59,12 @@ def check_command_line(words: Sequence[str]) -> None:
     settings = [word.lstrip("+").partition("=")[::2] for word in words]
     for key, value in settings:
         if "task=script" in words and key.startswith(("trainer.", "evaluate.")):
-            said = (
+            warning = (
                 f"warning: {key} has no effect on a script, which trains and validates by itself."
             )
             if key == "trainer.max_steps":
-                said += f" To tell the syncer how long it trains, give max_steps={value}."
-            print(said, file=sys.stderr, flush=True)
+                warning += f" To tell the syncer how long it trains, give max_steps={value}."
+            print(warning, file=sys.stderr, flush=True)
         if key in FOLDERS:
             check_run_folder(key, value.strip("'\""))
     for key, group in itertools.groupby(settings, key=lambda setting: setting[0]):

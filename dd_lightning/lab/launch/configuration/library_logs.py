@@ -7,7 +7,7 @@ TALKATIVE = ("httpx", "httpx2", "open_clip", "timm")
 
 
 def quiet_libraries() -> None:
-    """Let them log only warnings, unless the user has set their level or asked for `DEBUG`."""
+    """Limit `TALKATIVE` to warnings, unless the user has set their level or asked for `DEBUG`."""
     for logger in map(logging.getLogger, TALKATIVE):
         if logger.level == logging.NOTSET and logger.getEffectiveLevel() == logging.INFO:
             logger.setLevel(logging.WARNING)

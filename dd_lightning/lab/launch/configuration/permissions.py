@@ -137,5 +137,5 @@ def permissions_of(key: str) -> May:
 def keys_with(permission: May) -> tuple[str, ...]:
     """Return the settings that have a row of their own with this permission."""
     return tuple(
-        key for key, given in PERMISSIONS.items() if permission in given and "*" not in key
+        key for key, granted in PERMISSIONS.items() if permission in granted and "*" not in key
     )

@@ -55,10 +55,10 @@ def one_line(error: BaseException) -> str:
     if isinstance(error, MissingConfigException) and error.missing_cfg_file in SWEEP_CHOICES:
         return f"{error.missing_cfg_file} is missing; do: pip install 'dd-lightning[sweep]'"
     if isinstance(error, MissingConfigException) and error.options is not None:
-        group, _, given = (error.missing_cfg_file or "").rpartition("/")
-        hint = did_you_mean(given, map(str, error.options), f"{group}=")
-        hint += f" For your own DIR/{group}/{given}.yaml, add --config-dir DIR."
-        return f"{group} is {given!r}; allowed: {' | '.join(map(str, error.options))}.{hint}"
+        group, _, choice = (error.missing_cfg_file or "").rpartition("/")
+        hint = did_you_mean(choice, map(str, error.options), f"{group}=")
+        hint += f" For your own DIR/{group}/{choice}.yaml, add --config-dir DIR."
+        return f"{group} is {choice!r}; allowed: {' | '.join(map(str, error.options))}.{hint}"
     if isinstance(error, OverrideParseException) and "=" not in error.override:
         return f"{error.override!r} is no setting; allowed: KEY=VALUE, as in algorithm.fragments=8."
     if isinstance(error, OverrideParseException):
@@ -67,11 +67,10 @@ def one_line(error: BaseException) -> str:
             f"{key} is {value!r}, which Hydra cannot read. A brace list, and text with a space or "
             f"one of , = ( ) [ ] {{ }}, needs quotes twice: {quoted_twice(key, value)}"
         )
+    key_errors = (ConfigKeyError, ConfigAttributeError)
     cause: BaseException | None = error
     while cause is not None:
-        if isinstance(cause, ConfigKeyError | ConfigAttributeError) and isinstance(
-            cause.parent_node, Container
-        ):
+        if isinstance(cause, key_errors) and isinstance(cause.parent_node, Container):
             return _unknown_key(cause)
         cause = cause.__cause__ or cause.__context__
     text = str(error)
@@ -94,7 +93,8 @@ def _unknown_key(error: ConfigKeyError | ConfigAttributeError) -> str:
         return f"{name} is not in this network's file. To add it, type +{name}=VALUE."
     below: Any = OmegaConf.to_container(parent) if isinstance(parent, DictConfig) else {}
     meant = [path for path in flatten(below, f"{prefix}{dot}") if path.endswith(f".{key}")]
-    if meant := [path for path in meant if not path.startswith("hydra.")]:
+    meant = [path for path in meant if not path.startswith("hydra.")]
+    if meant:
         hint = f" Did you mean {' or '.join(meant)}?"
     if key == "_target_":  # Hydra merges a mapping into the one that is there
         hint = f" For a class of your own: '~{prefix}' '+{prefix}={{_target_: your.Class, ...}}'."

@@ -1,4 +1,4 @@
-"""Says what a script's learner runs, and which of the launch's arguments its own have replaced."""
+"""Shows a script's command line, and warns if a site's `task.arguments` drop some of the run's."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def warning_of_dropped(who: str, launched: Task, own: Task) -> str:
     if "script" not in launched or launched["script"] != own["script"]:
         return ""
     kept = _by_name(_words(own))
-    given = _by_name(_words(launched))
-    dropped = [word for name, words in given.items() if name not in kept for word in words]
+    of_launch = _by_name(_words(launched))
+    dropped = [word for name, words in of_launch.items() if name not in kept for word in words]
     if not dropped:
         return ""
     return (

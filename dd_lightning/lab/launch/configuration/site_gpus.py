@@ -50,20 +50,21 @@ class Gpus(NamedTuple):
 
 def read_gpus(text: str, memory_gb: float | None = None) -> Gpus:
     """Read `H100:8` or `8xH100`. `memory_gb` replaces the kind's own, as `V100-32GB` does."""
-    found = next(
-        filter(None, (re.fullmatch(spelling, text.strip().upper()) for spelling in SPELLINGS)), None
-    )
-    if found is None:
+    matches = (re.fullmatch(spelling, text.strip().upper()) for spelling in SPELLINGS)
+    match = next(filter(None, matches), None)
+    if match is None:
         raise refuse("gpus", text, "the kind and the number of all the site's GPUs, as H100:8")
-    words = re.sub(r"NVIDIA|GEFORCE|TESLA|SXM\d?|HBM\w*|RTX(?=.?A)", "", found["kind"])
+    # Reduce a product's name, such as "NVIDIA A100-SXM4-80GB", to the spelling of `KINDS`.
+    words = re.sub(r"NVIDIA|GEFORCE|TESLA|SXM\d?|HBM\w*|RTX(?=.?A)", "", match["kind"])
     kind = "-".join(re.findall(r"[A-Z\d]+", words)).replace("RTX-", "RTX")
     size = re.search(r"-([1-9]\d{0,3})-?GB?\b", kind)
     family = kind.replace(size[0], "") if size else kind
     tflops, usual_gb = KINDS.get(family) or KINDS.get(family.removesuffix("-PCIE")) or (None, None)
-    if (memory_gb := memory_gb or (int(size[1]) if size else usual_gb)) is None:
+    memory_gb = memory_gb or (int(size[1]) if size else usual_gb)
+    if memory_gb is None:
         fix = "For another kind, give the site's gpu_memory_gb too, and its step_s for `estimate`."
         raise refuse("gpus", text, f"the kinds {' | '.join(KINDS)}", fix)
-    return Gpus(kind, int(found["count"]), memory_gb, tflops)
+    return Gpus(kind, int(match["count"]), memory_gb, tflops)
 
 
 def nodes_of(job: Mapping[str, Any] | None) -> int:

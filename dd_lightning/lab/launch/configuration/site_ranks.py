@@ -1,4 +1,7 @@
-"""Ranks that the user has chosen, or that a site has had so far, win over the site's `gpus`."""
+"""Keeps a site's number of ranks where the user has chosen it, or an earlier start has used it.
+
+Otherwise a site gets one rank for each of its `gpus`; see `Site.applied_to`.
+"""
 
 from __future__ import annotations
 

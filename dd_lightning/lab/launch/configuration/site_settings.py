@@ -86,8 +86,9 @@ class Site(Struct, frozen=True, kw_only=True):
             )
         if not isinstance(self.task.get("data", {}), Mapping):
             raise refuse("task.data", self.task["data"], "a mapping, as {train: PATH}")
-        for address in () if self.address is None else self.address.split(","):
-            parse_address(address.strip())
+        if self.address is not None:
+            for address in self.address.split(","):
+                parse_address(address.strip())
 
     @property
     def own_gpus(self) -> Gpus | None:
@@ -163,6 +164,7 @@ def read_site(name: object, entry: object) -> Site:
     try:
         return read_struct(Site, entry)
     except ValueError as error:
+        # Check each key alone, so that one message names all the wrong ones.
         with all_faults() as noted:
             for key, value in entry.items() if isinstance(entry, Mapping) else ():
                 with noted(f"site {name}: "):
@@ -226,10 +228,12 @@ def with_sites(values: dict[str, Any], typed: Iterable[str] = ()) -> dict[str, A
     if launcher.get("name") != SITES or (launcher.get("resume") and not launcher.get("sites")):
         return values
     entries = _entries(launcher.get("sites"))
-    for name, own in (values["learner"].get("overrides") or {}).items():
-        if str(name) not in entries or not isinstance(own, Mapping):
-            raise refuse(f"learner.overrides.{name}", own, f"settings of {' | '.join(entries)}")
-        entries[str(name)] = merged(own, entries[str(name)])
+    for name, overrides in (values["learner"].get("overrides") or {}).items():
+        if str(name) not in entries or not isinstance(overrides, Mapping):
+            raise refuse(
+                f"learner.overrides.{name}", overrides, f"settings of {' | '.join(entries)}"
+            )
+        entries[str(name)] = merged(overrides, entries[str(name)])
     tunnels = []
     with all_faults() as noted:
         for name, entry in entries.items():
@@ -253,15 +257,18 @@ def with_ranks(entry: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str,
     A site that has too few GPUs for these ranks keeps a rank for each GPU.
     """
     chosen = _chosen_ranks(values)
-    own = entry.get("learner") or {}
-    if not chosen or not entry.get("gpus") or "devices" in own:
+    site_learner = entry.get("learner") or {}
+    if not chosen or not entry.get("gpus") or "devices" in site_learner:
         return dict(entry)
     site = read_struct(Site, entry)
-    most = site.own_gpus.number // site.nodes if site.own_gpus else 1
-    if isinstance(chosen["devices"], int) and chosen["devices"] > most:
+    gpus_per_node = site.own_gpus.number // site.nodes if site.own_gpus else 1
+    if isinstance(chosen["devices"], int) and chosen["devices"] > gpus_per_node:
         return dict(entry)
-    fits_site = "name" not in own or (own["name"] == "single") == (chosen["name"] == "single")
-    return {**entry, "learner": chosen | own} if fits_site else dict(entry)
+    if "name" in site_learner:
+        is_single = site_learner["name"] == "single"
+        if is_single != (chosen["name"] == "single"):  # The chosen ranks do not suit its strategy.
+            return dict(entry)
+    return {**entry, "learner": chosen | site_learner}
 
 
 def _chosen_ranks(values: Mapping[str, Any], typed: Iterable[str] = ()) -> dict[str, Any]:
@@ -281,16 +288,17 @@ def _chosen_ranks(values: Mapping[str, Any], typed: Iterable[str] = ()) -> dict[
 
 
 def _entries(given: object) -> dict[str, dict[str, Any]]:
-    found = read_yaml(given) if isinstance(given, str) else given
-    if isinstance(given, str) and isinstance(found, Mapping) and list(found) == ["sites"]:
-        found = found["sites"]
-    if isinstance(found, list) and len({*map(str, found)}) == len(found):
-        found = dict.fromkeys(map(str, found))
-    if not isinstance(found, Mapping) or not found:
+    """Read `launcher.sites` (a file, a list of names or a mapping) as each site's settings."""
+    parsed = read_yaml(given) if isinstance(given, str) else given
+    if isinstance(given, str) and isinstance(parsed, Mapping) and list(parsed) == ["sites"]:
+        parsed = parsed["sites"]
+    if isinstance(parsed, list) and len({*map(str, parsed)}) == len(parsed):
+        parsed = dict.fromkeys(map(str, parsed))
+    if not isinstance(parsed, Mapping) or not parsed:
         allowed = "different names, as [tokyo,paris], or a YAML file of names and their settings"
         raise refuse("launcher.sites", given, allowed, "See docs/sites.md.")
     entries = {}
-    for name, entry in found.items():
+    for name, entry in parsed.items():
         if not isinstance(entry, Mapping | None):
             raise refuse(f"site {name}", entry, "a mapping of settings, as {ssh: HOST}")
         entries[str(name) if type(name) is int else name] = _nested((entry or {}).items())

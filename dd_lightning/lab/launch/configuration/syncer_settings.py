@@ -45,8 +45,8 @@ def _names(values: Any, key: str) -> list[str]:
     """Split a dotted key. A name that `values` has, such as a site's, keeps its own dots."""
     if not isinstance(values, Mapping) or "." not in key:
         return key.split(".")
-    known = (section for section in map(str, values) if key.startswith(f"{section}."))
-    first = max(known, key=len, default=key.partition(".")[0])
+    sections = (section for section in map(str, values) if key.startswith(f"{section}."))
+    first = max(sections, key=len, default=key.partition(".")[0])
     return [first, *_names(values.get(first), key[len(first) + 1 :])]
 
 
@@ -83,12 +83,12 @@ def syncer_key(key: str) -> str | None:
 
 def with_stored_keys(values: Mapping[str, Any]) -> dict[str, Any]:
     """Check the `syncer.*` keys, and return a copy with aliased values moved to their aliases."""
-    found = copy.deepcopy(dict(values))
-    group = found.get(GROUP)
+    result = copy.deepcopy(dict(values))
+    group = result.get(GROUP)
     if not isinstance(group, dict):
-        return found
+        return result
     refused = REFUSED
-    if "script" not in (found.get("task") or ()):
+    if "script" not in (result.get("task") or ()):
         refused = REFUSED | {"max_steps": f"Give a task's length as {MAX_STEPS}."}
     for name in sorted(group.keys() & refused):
         raise SettingError(f"{GROUP}.{name} cannot be set here. {refused[name]}")
@@ -96,11 +96,11 @@ def with_stored_keys(values: Mapping[str, Any]) -> dict[str, Any]:
     for name in sorted(group.keys() & ALIASES):
         alias = ALIASES[name]
         value = group.pop(name)
-        if (other := value_at(found, alias)) not in (None, value, getattr(SyncerConfig(), name)):
-            said = f"{alias}={other} has no effect beside {GROUP}.{name}={value}."
-            warnings.warn(said, stacklevel=3)
-        set_value(found, alias, value)
-    return found
+        if (aliased := value_at(result, alias)) not in (None, value, getattr(SyncerConfig(), name)):
+            message = f"{alias}={aliased} has no effect beside {GROUP}.{name}={value}."
+            warnings.warn(message, stacklevel=3)
+        set_value(result, alias, value)
+    return result
 
 
 def syncer_config(values: Mapping[str, Any], **decided: Any) -> SyncerConfig:
@@ -113,10 +113,10 @@ def syncer_config(values: Mapping[str, Any], **decided: Any) -> SyncerConfig:
     keys = {name: stored_key(f"{GROUP}.{name}") for name in OPEN} | {name: name for name in SHARED}
     if "script" not in values["task"]:
         keys["max_steps"] = MAX_STEPS
-    given = {name: value_at(values, key) for name, key in keys.items()} | decided
+    fields = {name: value_at(values, key) for name, key in keys.items()} | decided
     try:
         return SyncerConfig.load(
-            {name: value for name, value in given.items() if value is not None}
+            {name: value for name, value in fields.items() if value is not None}
         )
     except SettingError as error:
         name, _, rest = str(error).partition(" ")

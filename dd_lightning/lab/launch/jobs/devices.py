@@ -31,8 +31,8 @@ def visible_gpus(count: int | None = None) -> list[str]:
         count: the number of GPUs that torch finds. If None, that variable or else the device files
             give the number.
     """
-    if (given := os.environ.get(gpu_variable())) is not None:
-        return [device for device in given.split(",") if device][:count]
+    if (variable := os.environ.get(gpu_variable())) is not None:
+        return [device for device in variable.split(",") if device][:count]
     if count is None:
         count = len(gpu_files())
     return [str(index) for index in range(count)]
@@ -71,9 +71,9 @@ def deal_gpus(settings: Settings, gpus: Sequence[str]) -> dict[str, list[str]]:
         }
     ranks = {}
     for learner in learners:
-        own = learner_values(settings.values, learner)
-        uses_gpus = own["trainer"].get("accelerator", "auto") in MAY_USE_GPUS
-        ranks[learner_role(learner)] = own["learner"]["devices"] if uses_gpus else 0
+        own_values = learner_values(settings.values, learner)
+        uses_gpus = own_values["trainer"].get("accelerator", "auto") in MAY_USE_GPUS
+        ranks[learner_role(learner)] = own_values["learner"]["devices"] if uses_gpus else 0
     shares = deal_by_ranks(ranks, gpus)
     # the last GPU is free if any is, and else has the fewest learners
     evaluates_on_gpu = settings.experiment.evaluator_accelerator in MAY_USE_GPUS

@@ -19,6 +19,7 @@ def is_on_network_disk(folder: Path, mounts: Path = MOUNTS) -> bool:
     types = {}
     for line in mounts.read_text(errors="surrogateescape").splitlines():
         _, point, kind, *_ = line.split(" ")
+        # The kernel writes a space in a path as the octal escape \040.
         types[Path(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), point))] = kind
     folder = folder.resolve()
     kind = next(

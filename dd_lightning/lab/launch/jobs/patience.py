@@ -51,8 +51,8 @@ class Patience:
         self._seen, self._written_before = self._count()
 
     def _count(self) -> tuple[int, int]:
-        each = self._moved()
-        return sum(map(sum, each)), sum(written for _, written in each)
+        by_process = self._moved()
+        return sum(map(sum, by_process)), sum(written for _, written in by_process)
 
     def is_over(self) -> bool:
         """Look at the processes, and return whether to give them up."""

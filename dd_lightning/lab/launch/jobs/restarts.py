@@ -104,8 +104,8 @@ def main(argv: list[str]) -> int:
 
     The module's docstring describes the arguments.
     """
-    most, pause_s, *starts = argv
-    restarts = Restarts("auto" if most == "auto" else int(most), float(pause_s))
+    max_restarts, pause_s, *starts = argv
+    restarts = Restarts("auto" if max_restarts == "auto" else int(max_restarts), float(pause_s))
     *_, decision = (restarts.after_seconds(*map(int, start.split(":"))) for start in starts)
     if decision.what == GIVE_UP:  # in a form that `failure_reason` does not take for the cause
         print(f"{time.strftime('%T')} ended with no restart: {decision.why}", file=sys.stderr)

@@ -23,9 +23,11 @@ LAST_WRITES = 4  # a checkpoint that is under way and the last one, and both to 
 
 def make_folders(run: Path, count: int) -> None:
     """Make the folders of several syncers, by which all commands know how many the run has."""
-    for index in range(count) if count > 1 else ():
-        own = part_folder(run, index, count) if index else run
-        (own / "syncer").mkdir(parents=True, exist_ok=True)
+    if count <= 1:
+        return
+    for index in range(count):
+        folder = part_folder(run, index, count) if index else run
+        (folder / "syncer").mkdir(parents=True, exist_ok=True)
 
 
 def saving_s(run: Path) -> float:

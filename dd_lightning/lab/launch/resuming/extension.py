@@ -49,8 +49,8 @@ def is_changeable(key: str) -> bool:
     """Return whether a resumed run takes a new value of this setting."""
     if key.startswith("launcher.sites."):
         parts = key.split(".")  # a site's name may have dots too
-        own = [".".join(parts[begin:]) for begin in range(3, len(parts))]
-        return any(May.RESUME_SITE in permissions_of(name) for name in own)
+        site_keys = [".".join(parts[begin:]) for begin in range(3, len(parts))]
+        return any(May.RESUME_SITE in permissions_of(name) for name in site_keys)
     return May.RESUME in permissions_of(key)
 
 
@@ -99,12 +99,14 @@ def refuse_unknown(
     Hydra would refuse it, if `with_open_keys` had not put `++` before it.
     """
     for override in overrides:
-        for key in _keys_of(override) if override.startswith("++") else ():
+        if not override.startswith("++"):
+            continue
+        for key in _keys_of(override):
             value = value_at(given, key)
             is_opened = May.ADD in permissions_of(key) and isinstance(value, str | int | float)
             group, _, name = key.rpartition(".")
-            known = value_at(stored, group)
-            is_known = isinstance(known, Mapping) and name in known
+            stored_group = value_at(stored, group)
+            is_known = isinstance(stored_group, Mapping) and name in stored_group
             if is_opened and not is_known and not is_changeable(key):
                 raise SettingError(
                     f"{key} is no setting of this run, and a resume cannot add it. Check its "
@@ -116,8 +118,8 @@ def is_lost_on_script(key: str, stored: Mapping[str, Any] | None) -> bool:
     """Return whether the key steers a task, while the run has a script, which never reads it."""
     if stored is None or "script" not in stored.get("task", ()):
         return False
-    _, own = of_site(key, value_at(stored, "launcher.sites") or ())
-    return is_steerable(own)
+    _, plain_key = of_site(key, value_at(stored, "launcher.sites") or ())
+    return is_steerable(plain_key)
 
 
 def is_extended(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
