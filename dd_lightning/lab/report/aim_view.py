@@ -1,4 +1,4 @@
-"""What Aim opens on: the few curves that tell how a run or sweep is doing, set by Aim's web API."""
+"""Sets up the charts on which `dd-lightning dashboard` opens, through Aim's web API."""
 
 from __future__ import annotations
 
@@ -84,9 +84,9 @@ def shown_of(folder: Path) -> Shown:
         if (state := run / STATES / "aim.json").is_file():
             states.append(json.loads(state.read_text()))
             config = read_stored(run / CONFIG) if (run / CONFIG).is_file() else {}
-            given = given_values(recorded_overrides(run) or ())
+            overrides = given_values(recorded_overrides(run) or ())
             runs.append(
-                StudyRun({"seed": config.get("seed")}, config=config, given=given, folder=run)
+                StudyRun({"seed": config.get("seed")}, config=config, given=overrides, folder=run)
             )
     if not runs:
         raise SettingError(f"no run in {folder} was logged to Aim; launch with 'logger=[csv,aim]'.")
@@ -103,9 +103,8 @@ def shown_of(folder: Path) -> Shown:
         began_s = int(record.stat().st_mtime)  # Aim may still have a deleted sweep of this folder
         sweep = f"run.{SWEEP} == {json.dumps(states[-1][SWEEP])} and run.creation_time > {began_s}"
         # The record also names the settings whose other values are still to come.
-        for name in sorted(
-            {*swept_names(read_stored(record)["hydra"])} - {*grouping.swept, "seed"}
-        ):
+        planned = swept_names(read_stored(record)["hydra"])
+        for name in sorted({*planned} - {*grouping.swept, "seed"}):
             keys = [key for key in _naming_keys(name) if key in configs[-1]]
             (conditions if is_condition(name) else settings).extend(keys[:1])
             sweep = sweep if keys else None  # later runs would be averaged with unlike ones
@@ -146,13 +145,16 @@ def _keys_for(name: str, values: Sequence[str], configs: Sequence[Mapping[str, A
     keys: list[str] = []
 
     def count(*more: str, given: Sequence[str] = ("",) * len(values)) -> int:
+        """Return how many groups of runs `keys`, `more` and the `given` values tell apart."""
         rows = zip(given, configs, strict=True)
         return len({repr([value, *map(flat.get, (*keys, *more))]) for value, flat in rows})
 
+    num_values = len(set(values))
     for key in (*_naming_keys(name), *(key for config in configs for key in config)):
-        if count(key) > count() and count(key, given=values) == len(set(values)):
+        # Take a key if it tells more runs apart, but none that have the same swept value.
+        if count(key) > count() and count(key, given=values) == num_values:
             keys.append(key)
-        if count() == len(set(values)):
+        if count() == num_values:
             break
     return keys
 
@@ -209,9 +211,9 @@ def _bookmark(server: str, name: str, state: Mapping[str, Any]) -> str:
         if dashboard["name"] == name:  # the sweep may have grown
             _call(server, f"apps/{dashboard['app_id']}/", app, "PUT")
             return f"{server}/metrics/{dashboard['app_id']}"
-    made = _call(server, "apps/", app)["id"]
-    _call(server, "dashboards/", {"name": name, "description": "", "app_id": made})
-    return f"{server}/metrics/{made}"
+    app_id = _call(server, "apps/", app)["id"]
+    _call(server, "dashboards/", {"name": name, "description": "", "app_id": app_id})
+    return f"{server}/metrics/{app_id}"
 
 
 def _newest(server: str) -> Shown:
@@ -219,16 +221,16 @@ def _newest(server: str) -> Shown:
         _call(server, f"experiments/{experiment['id']}/runs/")
         for experiment in _call(server, "experiments/")
     )
-    runs = [run for found in lists for run in found["runs"] if not run["archived"]]
+    runs = [run for listing in lists for run in listing["runs"] if not run["archived"]]
     runs.sort(key=lambda run: run["creation_time"])
     return Shown("the newest run", [run["run_id"] for run in runs[-1:]])
 
 
 def _of_validation(names: Sequence[str]) -> list[str]:
     """Choose, among the curves of the validation, the task's own metric and each set's loss."""
-    own = own_metric(name for name in names if name not in AXES.values())
+    task_metric = own_metric(name for name in names if name not in AXES.values())
     sets = sorted(filter(validation_set_of, names))[:MOST_LOGGED]
-    return [own, *sets] if own else sets
+    return [task_metric, *sets] if task_metric else sets
 
 
 def _metrics(curves: Sequence[Mapping[str, Any]], shown: Shown) -> list[str]:
@@ -240,10 +242,10 @@ def _metrics(curves: Sequence[Mapping[str, Any]], shown: Shown) -> list[str]:
     logged[:0] = sorted(
         curve["name"] for curve in curves if curve["context"] == {"subset": "merge"}
     )
-    own = _of_validation(names)
+    of_validation = _of_validation(names)
     if shown.sweep or len(shown.hashes) > 1:
-        return [*(own or OVERVIEW[1:2]), OVERVIEW[0]]
-    return list(dict.fromkeys([*own, *OVERVIEW, *logged[:MOST_LOGGED]]))
+        return [*(of_validation or OVERVIEW[1:2]), OVERVIEW[0]]
+    return list(dict.fromkeys([*of_validation, *OVERVIEW, *logged[:MOST_LOGGED]]))
 
 
 def _explorer(shown: Shown, metrics: Sequence[str]) -> dict[str, Any]:

@@ -27,7 +27,7 @@ def record_code(folder: Path, code: Mapping[str, str], is_resumed: bool) -> None
     history = read_code(folder) if is_resumed else {}
     for module, digest in code.items():
         digests = history.setdefault(module, [])
-        if digests[-1:] != [digest]:
+        if not digests or digests[-1] != digest:
             digests.append(digest)
     if history or (folder / CODE_FILE).exists():
         write_atomically(folder / CODE_FILE, json.dumps(history, indent=1))
@@ -53,9 +53,9 @@ def version_names(folders: Sequence[Path]) -> dict[Path, str]:
     versions: dict[str, dict[str, str]] = {}
     for history in histories.values():
         for module, digests in history.items():
-            known = versions.setdefault(module, {})
+            names_by_digest = versions.setdefault(module, {})
             for digest in digests:
-                known.setdefault(digest, f"v{len(known) + 1}")
+                names_by_digest.setdefault(digest, f"v{len(names_by_digest) + 1}")
     names = {}
     for folder in folders:
         edited = [

@@ -40,14 +40,17 @@ class Grouping:
         self._code = version_names([run.folder for run in runs])
         self._seeds = _following_the_seed(runs)
         self.edited: list[str] = []
-        given = dict.fromkeys(name for run in runs for name in run.given if name != SEED)
+        typed = dict.fromkeys(name for run in runs for name in run.given if name != SEED)
+        candidates = [*typed, SEED, CODE] if by_seed else [*typed, CODE]
         self.swept = [
-            name
-            for name in (*given, *[SEED] * by_seed, CODE)
-            if changes_result(name) and len(self._divide([name])) > 1
+            name for name in candidates if changes_result(name) and len(self._divide([name])) > 1
         ]
-        while found := [name for row in self._divide(self.swept) for name in self._differing(row)]:
-            cause = min(found, key=lambda name: (name != VERSION, is_below(name, DERIVED)))
+        # While the runs of some row still differ, add the likeliest cause: the release first, and
+        # last the settings whose values may only follow from others.
+        while differing := [
+            name for row in self._divide(self.swept) for name in self._differing(row)
+        ]:
+            cause = min(differing, key=lambda name: (name != VERSION, is_below(name, DERIVED)))
             self.edited.append(cause)
             if cause not in self.swept:
                 self.swept.append(cause)
@@ -66,25 +69,25 @@ class Grouping:
 
         Settings inside a swept group, such as the links of `network`, are left out.
         """
-        found: dict[str, list[str]] = {}
+        causes_of: dict[str, list[str]] = {}
         for cause in (name for name in self.swept if name != CODE):
-            for alike in self._divide(
-                setting for setting in self.swept if setting not in (cause, CODE)
-            ):
+            others = (setting for setting in self.swept if setting not in (cause, CODE))
+            for alike in self._divide(others):
                 for name in self._differing(alike, shared_only=True):
-                    if not is_below(name, [cause]) and cause not in found.get(name, ()):
-                        found.setdefault(name, []).append(cause)
+                    if not is_below(name, [cause]) and cause not in causes_of.get(name, ()):
+                        causes_of.setdefault(name, []).append(cause)
         for name in self._differing(self._runs, shared_only=True):  # the grid may have holes
             if not is_below(name, self.swept):
-                found.setdefault(name, [])
-        return {name: causes for name, causes in found.items() if name not in self.swept}
+                causes_of.setdefault(name, [])
+        return {name: causes for name, causes in causes_of.items() if name not in self.swept}
 
     def _divide(self, names: Iterable[str]) -> list[list[StudyRun]]:
+        """Group the runs that have equal values of these settings."""
         names = list(names)
-        found: dict[str, list[StudyRun]] = {}
+        groups: dict[str, list[StudyRun]] = {}
         for run in self._runs:
-            found.setdefault(repr([self.value(run, name) for name in names]), []).append(run)
-        return list(found.values())
+            groups.setdefault(repr([self.value(run, name) for name in names]), []).append(run)
+        return list(groups.values())
 
     def _differing(self, runs: Sequence[StudyRun], shared_only: bool = False) -> list[str]:
         """Return the names of the settings that differ between the runs and affect their results.
@@ -93,18 +96,15 @@ class Grouping:
         """
         stored = [self._stored[id(run)] for run in runs if run.measured is None]
         names = dict.fromkeys(name for settings in stored for name in settings)
+
+        def distinct_values(name: str) -> set[str]:
+            counted = (settings for settings in stored if name in settings or not shared_only)
+            return {repr(settings.get(name, UNSET)) for settings in counted}
+
         return [
             name
             for name in names
-            if changes_result(name) and name not in self._seeds
-            if len(
-                {
-                    repr(settings.get(name, UNSET))
-                    for settings in stored
-                    if name in settings or not shared_only
-                }
-            )
-            > 1
+            if changes_result(name) and name not in self._seeds and len(distinct_values(name)) > 1
         ]
 
 

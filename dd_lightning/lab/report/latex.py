@@ -1,4 +1,4 @@
-"""A study's table for a paper."""
+"""Writes a study's table as LaTeX, for a paper."""
 
 from __future__ import annotations
 

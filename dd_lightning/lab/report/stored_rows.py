@@ -39,8 +39,8 @@ def benchmark_file() -> Path:
 
 def fixed_settings(run: StudyRun, plan: StudyPlan) -> dict[str, Any]:
     """Return the run's settings under `plan.fixed`, which stored runs must match for comparison."""
-    found = flatten(mask(run.config))
-    return {name: value for name, value in found.items() if is_below(name, plan.fixed)}
+    settings = flatten(mask(run.config))
+    return {name: value for name, value in settings.items() if is_below(name, plan.fixed)}
 
 
 def stored_beside(own: Sequence[StudyRun], plan: StudyPlan) -> tuple[list[StudyRun], list[str]]:
@@ -59,10 +59,10 @@ def stored_beside(own: Sequence[StudyRun], plan: StudyPlan) -> tuple[list[StudyR
         differences = (
             [
                 f"{name} is {task.get(name)} instead of {value}"
-                for name, value in other.items()
+                for name, value in stored_task.items()
                 if task.get(name) != value
             ]
-            for other in tasks
+            for stored_task in tasks
         )
         if fewest := min(differences, key=len):
             return [], [f"The stored runs are left out, because here {'; '.join(fewest[:4])}."]

@@ -76,11 +76,11 @@ def changes_result(name: str) -> bool:
 
 def flatten(values: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
     """Return nested settings by their dotted names."""
-    found: dict[str, Any] = {}
+    flat: dict[str, Any] = {}
     for key, value in values.items():
         name = f"{prefix}{key}"
-        found |= flatten(value, f"{name}.") if isinstance(value, Mapping) else {name: value}
-    return found
+        flat |= flatten(value, f"{name}.") if isinstance(value, Mapping) else {name: value}
+    return flat
 
 
 def short(setting: str) -> str:
@@ -94,9 +94,11 @@ def short(setting: str) -> str:
 
 def titles(settings: Iterable[str]) -> list[str]:
     """Return the short names of settings, or the whole name where two would have the same."""
-    whole = list(settings)
-    names = [short(setting) for setting in whole]
-    return [key if names.count(name) > 1 else name for key, name in zip(whole, names, strict=True)]
+    full_names = list(settings)
+    names = [short(setting) for setting in full_names]
+    return [
+        key if names.count(name) > 1 else name for key, name in zip(full_names, names, strict=True)
+    ]
 
 
 def class_name(value: Any) -> Any:

@@ -67,18 +67,19 @@ def contests(study: Study, measure: str | None = None) -> list[Contest]:
     swept = [setting for setting in study.swept if setting != SEED]
     if (is_maximized := ranks_highest_first(study, name)) is None:
         return []
-    settings = [*filter(is_condition, swept)] or [
-        setting for setting in swept if setting == study.plan.lines
-    ]
-    settings = settings if len(settings) < len(swept) else []
-    found: dict[str, dict[Group, float]] = {}
+    settings = [*filter(is_condition, swept)]
+    if not settings:
+        settings = [setting for setting in swept if setting == study.plan.lines]
+    if len(settings) == len(swept):  # Only conditions were swept, so they are what is compared.
+        settings = []
+    means_by_condition: dict[str, dict[Group, float]] = {}
     for group in study.groups:
         if spread := group.measures[name]:
             others = [setting for setting in group.settings if setting not in settings]
             condition = study.name_of(group, others) if settings else ""
-            found.setdefault(condition, {})[group] = spread.mean
+            means_by_condition.setdefault(condition, {})[group] = spread.mean
     results = []
-    for condition, means in found.items():
+    for condition, means in means_by_condition.items():
         ranked = sorted(means, key=means.__getitem__, reverse=is_maximized)
         best = [group for group in ranked if ties(group, ranked[0], name)]
         results.append(Contest(condition, settings, ranked, best))
@@ -89,8 +90,9 @@ def best_cells(study: Study) -> set[tuple[int, str]]:
     """Return the row and the column's title of each cell that wins under its condition."""
     cells = set()
     for name in study.plan.tabled:
-        is_a_result = name not in (*HAPPENED, *TOKENS, "faults", "initial_loss")
-        for contest in contests(study, name) if is_a_result else ():
+        if name in (*HAPPENED, *TOKENS, "faults", "initial_loss"):  # These are no results.
+            continue
+        for contest in contests(study, name):
             shown = {group: cell(name, group.measures[name], 0) for group in contest.ranked}
             best = [
                 group
@@ -111,14 +113,14 @@ def verdict(study: Study, contest: Contest) -> str:
     names = listed([study.name_of(group, contest.settings) for group in contest.best])
     extreme = f"{'highest' if ranks_highest_first(study, name) else 'lowest'} {label}"
     if len(contest.ranked) == 1:
-        said = f"only {names} has a {label} ({value})"
+        clause = f"only {names} has a {label} ({value})"
     elif len(contest.best) == len(contest.ranked):
-        said = f"all {len(contest.best)} settings tie; the {extreme} was {value}"
+        clause = f"all {len(contest.best)} settings tie; the {extreme} was {value}"
     elif len(contest.best) > 1:
-        said = f"{names} tie for the {extreme} ({value})"
+        clause = f"{names} tie for the {extreme} ({value})"
     else:
-        said = f"{names} had the {extreme} ({value})"
-    return f"With {contest.condition}, {said}." if contest.condition else f"Here {said}."
+        clause = f"{names} had the {extreme} ({value})"
+    return f"With {contest.condition}, {clause}." if contest.condition else f"Here {clause}."
 
 
 def reasons(study: Study, contest: Contest) -> Iterator[str]:
@@ -132,23 +134,31 @@ def reasons(study: Study, contest: Contest) -> Iterator[str]:
         )
     first = contest.ranked[0]
     last = contest.ranked[-1]
-    pairs = {name: (first.measures[name], last.measures[name]) for name in HAPPENED}
     differences = [
         SAID[name].format(_range([first], name), _range([last], name))
-        for name, (first_spread, other) in pairs.items()
-        if first_spread
-        and other
-        and abs(first_spread.mean - other.mean) > NOTABLE * max(first_spread.mean, other.mean)
+        for name in HAPPENED
+        if _differ_notably(first.measures[name], last.measures[name])
     ]
     if differences and last not in contest.best:
         best, worst = (study.name_of(group, contest.settings) for group in (first, last))
         yield f"{begin} best setting ({best}), unlike the worst ({worst}), {listed(differences)}."
 
 
+def _differ_notably(first: Spread | None, second: Spread | None) -> bool:
+    if not first or not second:
+        return False
+    return abs(first.mean - second.mean) > NOTABLE * max(first.mean, second.mean)
+
+
 def _is_stretched(group: Group) -> bool:
-    asked = (group.runs[0].config.get("algorithm") or {}).get("sync_every")
-    found = group.measures["effective_h"]
-    return isinstance(asked, int) and found is not None and found.mean > SPARSE_FACTOR * asked
+    """Return whether the group's merges came much less often than `sync_every` asks."""
+    sync_every = (group.runs[0].config.get("algorithm") or {}).get("sync_every")
+    effective_h = group.measures["effective_h"]
+    return (
+        isinstance(sync_every, int)
+        and effective_h is not None
+        and effective_h.mean > SPARSE_FACTOR * sync_every
+    )
 
 
 def _range(groups: Sequence[Group], name: str) -> str:

@@ -45,12 +45,13 @@ def curve_of(group: Group, axis: str, validation_set: str | None = None) -> Curv
     if not runs or any(len(points) < LEAST_POINTS for points in runs):
         return None
     shares = [points[:, 0] / points[-1, 0] for points in runs]
-    grid = max(shares, key=lambda own: own[0])  # so that no run is extrapolated
+    grid = max(shares, key=lambda of_run: of_run[0])  # so that no run is extrapolated
     losses = np.array(
-        [np.interp(grid, own, points[:, 1]) for own, points in zip(shares, runs, strict=True)]
+        [np.interp(grid, of_run, points[:, 1]) for of_run, points in zip(shares, runs, strict=True)]
     )
     length = np.mean([points[-1, 0] for points in runs])
-    return Curve(grid * length, losses.mean(axis=0), losses.std(axis=0, ddof=int(len(runs) > 1)))
+    ddof = 1 if len(runs) > 1 else 0
+    return Curve(grid * length, losses.mean(axis=0), losses.std(axis=0, ddof=ddof))
 
 
 def _points(run: StudyRun, axis: str, validation_set: str | None = None) -> np.ndarray:
@@ -71,7 +72,8 @@ def _points(run: StudyRun, axis: str, validation_set: str | None = None) -> np.n
     for x, evaluation in zip(xs, trained, strict=True):
         while kept and kept[-1][0] >= x:  # a rollback has undone these
             kept.pop()
-        kept += [(x, evaluation.loss)] if x > 0 else []
+        if x > 0:
+            kept.append((x, evaluation.loss))
     return np.array(kept)
 
 

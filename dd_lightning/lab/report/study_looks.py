@@ -38,9 +38,10 @@ class Looks:
             self.method_of(group): str(group.settings.get(self.method or ""))
             for group in study.groups
         }
-        for name, value in names.items() if self.method in METHODS else ():
-            if value in USUAL_COLOURS and USUAL_COLOURS[value] not in self._numbers.values():
-                self._numbers[name] = USUAL_COLOURS[value]
+        if self.method in METHODS:
+            for name, value in names.items():
+                if value in USUAL_COLOURS and USUAL_COLOURS[value] not in self._numbers.values():
+                    self._numbers[name] = USUAL_COLOURS[value]
         taken = set(self._numbers.values())
         free = (number for number in itertools.count() if number not in taken)
         self._numbers |= {name: next(free) for name in names if name not in self._numbers}
@@ -73,11 +74,11 @@ class Looks:
         def count(settings: Sequence[str]) -> int:
             return len({repr([group.settings[name] for name in settings]) for group in groups})
 
-        given = [name for name in dict.fromkeys(known) if name]
-        further = [name for name in groups[0].settings if name not in given]
+        known_names = [name for name in dict.fromkeys(known) if name]
+        further = [name for name in groups[0].settings if name not in known_names]
         for name in further[::-1]:
             others = [other for other in further if other != name]
-            if count([*given, *others]) == count([*given, *further]):
+            if count([*known_names, *others]) == count([*known_names, *further]):
                 further = others
         return further
 
@@ -135,8 +136,8 @@ def legend_above(figure: Figure, entries: dict[str, Any]) -> None:
     """Put a legend above all panels, in as many columns as fit the figure's width."""
     if entries:
         column_inches = 0.9 + 0.1 * max(map(len, entries))
-        most = max(1, int(figure.get_figwidth() / column_inches))
+        max_columns = max(1, int(figure.get_figwidth() / column_inches))
         is_one_row = sum(0.9 + 0.1 * len(label) for label in entries) <= figure.get_figwidth()
-        columns = len(entries) if is_one_row else most
+        columns = len(entries) if is_one_row else max_columns
         place = {"loc": "outside upper center", "handlelength": 2.6}
         figure.legend(entries.values(), entries, ncols=columns, **place)

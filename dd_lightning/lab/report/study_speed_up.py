@@ -57,15 +57,15 @@ def speed_ups(rows: Sequence[Row]) -> list[dict[int, float | None]]:
     """
     alone = [row for row in rows if _is_one_machine(row)]
     alone.sort(key=lambda row: row.values[LOSS].mean())
-    found: list[dict[int, float | None]] = []
+    by_row: list[dict[int, float | None]] = []
     for row in rows:
-        found.append({})
+        by_row.append({})
         for run in row.runs:
             seed = run.summary["seed"]
             if len(finished := _best_of_each_length(alone, run)) > 1:
                 needed_s = seconds_for(row.values[LOSS][seed], finished)
-                found[-1][seed] = needed_s and needed_s / row.values[SECONDS][seed]
-    return found
+                by_row[-1][seed] = needed_s and needed_s / row.values[SECONDS][seed]
+    return by_row
 
 
 def _is_one_machine(row: Row) -> bool:
@@ -81,7 +81,7 @@ def _best_of_each_length(alone: Sequence[Row], run: StudyRun) -> list[tuple[floa
         alone: by rising mean loss, so that the best settings count and not the luckiest run.
     """
     seed = run.summary["seed"]
-    found = dict[str, tuple[float, float]]()
+    by_length = dict[str, tuple[float, float]]()
     task = {
         name: value
         for name, value in flatten(run.config).items()
@@ -94,5 +94,5 @@ def _best_of_each_length(alone: Sequence[Row], run: StudyRun) -> list[tuple[floa
             # a stored run knows only some of its settings
             if all(settings.get(name, value) == value for name, value in task.items()):
                 length = repr([settings.get(name) for name in LENGTH])
-                found.setdefault(length, (row.values[SECONDS][seed], row.values[LOSS][seed]))
-    return list(found.values())
+                by_length.setdefault(length, (row.values[SECONDS][seed], row.values[LOSS][seed]))
+    return list(by_length.values())

@@ -18,7 +18,7 @@ Options = dict[str, Any]
 
 
 class OptimizerSettings(pl.Callback):
-    """Keeps the moments and the place in the schedule, and takes all else from `values`.
+    """On a resume, keeps the moments and the schedule's step, and takes all else from `values`.
 
     Torch restores rates and weight decay with the state. That is left alone unless `task.module`
     has changed, because a module may have lowered its own rate.
@@ -36,8 +36,9 @@ class OptimizerSettings(pl.Callback):
         checkpoint[KEY] = self._digest
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
-        # checkpoints before 0.7.0 have no digest
-        if checkpoint[KEY] != self._digest if KEY in checkpoint else self._was_changed:
+        # Checkpoints before 0.7.0 have no digest.
+        has_changed = checkpoint[KEY] != self._digest if KEY in checkpoint else self._was_changed
+        if has_changed:
             self._checkpoint = checkpoint
             self._replace(trainer)
 
@@ -46,8 +47,11 @@ class OptimizerSettings(pl.Callback):
         self._replace(trainer)
 
     def _replace(self, trainer: Any) -> None:
-        """Act in the later of the two hooks. Sharded strategies load after `on_fit_start`, straight
-        into the optimizers, and all others restore these from the checkpoint afterwards."""
+        """Put the configured options in place of the checkpoint's, once both are known.
+
+        Either hook may come last. Sharded strategies load after `on_fit_start`, straight into the
+        optimizers. All others load before it, and restore the optimizers afterwards.
+        """
         if self._configured is None or self._checkpoint is None:
             return
         checkpoint = self._checkpoint
@@ -65,9 +69,8 @@ class OptimizerSettings(pl.Callback):
         saved = [
             group for state in checkpoint["optimizer_states"] for group in state["param_groups"]
         ]
-        if [len(saved_group["params"]) for saved_group in saved] != [
-            len(group["params"]) for group in groups
-        ]:
+        saved_sizes = [len(saved_group["params"]) for saved_group in saved]
+        if saved_sizes != [len(group["params"]) for group in groups]:
             raise SettingError(
                 "task.module has changed, and its optimizer has other parameter groups than "
                 f"{trainer.ckpt_path}. Take the change back, or move this learner's checkpoints "
@@ -88,7 +91,7 @@ def _options(group: Options) -> Options:
 def _advanced(scheduler: Any, steps: int) -> Any:
     """Return a new scheduler's state after so many steps. One that needs a metric starts anew."""
     if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
-        if isinstance(scheduler, LambdaLR):
+        if isinstance(scheduler, LambdaLR):  # Its rate depends only on the step, so it can jump.
             scheduler.last_epoch = steps - 1
             steps = 1
         with warnings.catch_warnings():

@@ -39,14 +39,14 @@ def completed(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str
     changes = {key: value for key, value in changes.items() if not is_lost_on_script(key, stored)}
     new = {key: value for key, value in changes.items() if value != value_at(stored, key)}
     for key, value in new.items():
-        site, own = of_site(key, sites)
+        site, plain_key = of_site(key, sites)
         if key.startswith("launcher.sites.") and not site:
             allowed = f"a setting of one of the run's sites ({', '.join(sites) or 'it has none'})"
             raise refuse(key, value, allowed, "`dd-lightning add-site` adds one.")
-        if own == f"{OPTIMIZER}.lr" and has_one_rate(
-            sites[site].applied_to(stored) if site else stored
-        ):
-            following[f"{key.removesuffix('lr')}muon_lr"] = value
+        if plain_key == f"{OPTIMIZER}.lr":
+            site_values = sites[site].applied_to(stored) if site else stored
+            if has_one_rate(site_values):
+                following[f"{key.removesuffix('lr')}muon_lr"] = value
     for key in ("algorithm.merge", "algorithm.weights"):
         if new.get(key) == AUTO:
             raise refuse(key, AUTO, "a rule's name, since only a new run chooses one")
@@ -73,12 +73,13 @@ def _derived(stored: Mapping[str, Any]) -> list[str]:
     ]
     if algorithm["sync_every"] == AUTO:  # of a large model, whose syncer chooses too
         return names
-    for some in (automatic.OUTER, *zip(automatic.OUTER)):
-        found = automatic.decide(algorithm, some, value_at(stored, MAX_STEPS), stored["learners"])
-        if all(
-            automatic.value_of(algorithm, setting) in (AUTO, found[setting]) for setting in some
-        ):
-            return [*some]
+    # Try all the outer settings together, and then each one alone.
+    for subset in (automatic.OUTER, *zip(automatic.OUTER)):
+        chosen = automatic.decide(
+            algorithm, subset, value_at(stored, MAX_STEPS), stored["learners"]
+        )
+        if all(automatic.value_of(algorithm, name) in (AUTO, chosen[name]) for name in subset):
+            return [*subset]
     return names
 
 
@@ -87,14 +88,19 @@ def differences(
 ) -> dict[str, list[Any]]:
     """Return the old and the new value of each setting that changes the training or a site."""
     pairs = {key: [value_at(stored, key), value_at(settings.values, key)] for key in changes}
-    return {key: two for key, two in pairs.items() if two[0] != two[1] and is_among(key, RECORDED)}
+    return {
+        key: [old, new]
+        for key, (old, new) in pairs.items()
+        if old != new and is_among(key, RECORDED)
+    }
 
 
 def check_changed_task(settings: Settings, changed: Mapping[str, Any]) -> None:
     """Raise SettingError if the task refuses a change, before the run's files have it."""
     values = settings.values
     sites = sites_of(settings.values)
-    keys = [pair for key in changed if is_steerable((pair := of_site(key, sites))[1])]
+    split_keys = (of_site(key, sites) for key in changed)
+    keys = [(site, key) for site, key in split_keys if is_steerable(key)]
     if not keys:
         return
     from dd_lightning.lab.launch.task import build_module, check_task  # imports Lightning
@@ -112,10 +118,12 @@ def record(folder: Path, settings: Settings, changed: Mapping[str, list[Any]]) -
     if not changed:
         return
     step = next((saved.step for saved in read_history(folder / "syncer")), 0)
-    own = {f"site {name}": site.overrides for name, site in sites_of(settings.values).items()}
-    own |= {
-        f"learner {n}": overrides
-        for n, overrides in (settings.experiment.learner.overrides or {}).items()
+    own_settings = {
+        f"site {name}": site.overrides for name, site in sites_of(settings.values).items()
+    }
+    own_settings |= {
+        f"learner {learner}": overrides
+        for learner, overrides in (settings.experiment.learner.overrides or {}).items()
     }
     now = last_second(folder / TAPE)
     with contextlib.closing(TapeWriter(folder / TAPE)) as tape:
@@ -125,8 +133,9 @@ def record(folder: Path, settings: Settings, changed: Mapping[str, list[Any]]) -
             shown = without_paths({"old": old, "new": new})
             tape.write("setting", now, key=key, resumed_from=step, **shown)
             yield f"this resume changes {key} from {old} to {new}"
-            for who in (who for who, values in own.items() if value_at(values, key) is not None):
-                yield f"warning: {who} keeps its own {key}"
+            for who, values in own_settings.items():
+                if value_at(values, key) is not None:
+                    yield f"warning: {who} keeps its own {key}"
     yield from _kept_muon_rates(settings.values, changed)
 
 
@@ -134,9 +143,9 @@ def _kept_muon_rates(values: Mapping[str, Any], changed: Mapping[str, Any]) -> I
     """Warn of each new `lr` that does not reach the matrices, since Muon has a rate of its own."""
     sites = sites_of(values)
     for key in changed:
-        site, own = of_site(key, sites)
+        site, plain_key = of_site(key, sites)
         muon_key = f"{key.removesuffix('lr')}muon_lr"
-        if own == f"{OPTIMIZER}.lr" and muon_key not in changed:
+        if plain_key == f"{OPTIMIZER}.lr" and muon_key not in changed:
             applied = sites[site].applied_to(values) if site else values
             if value_at(applied, f"{OPTIMIZER}.kind") == "muon":
                 yield f"warning: the matrices keep their rate; {muon_key} changes it"

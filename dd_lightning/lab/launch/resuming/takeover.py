@@ -98,11 +98,11 @@ def follow_mirror(run: Path, url: str, given_key: str | None, say: Callable[[str
     elif mirrored.copies and mirrored.copies[0].sealed and key_file.exists():
         started = read_started(folder)
         is_ours = started is not None and started.run_id == mirrored.run_id
-        said = lacking(folder, mirrored.copies[0])
-        if is_ours and (said or given_key is not None):
+        shortfall = lacking(folder, mirrored.copies[0])
+        if is_ours and (shortfall or given_key is not None):
             files = _open(mirrored, mirror.url, read_recovery_key(key_file), key_file)
-            if said and not (run / mirrored.copies[0].checkpoint).exists():
-                say(f"{said}: the run goes on with the mirror's weights, keys and settings")
+            if shortfall and not (run / mirrored.copies[0].checkpoint).exists():
+                say(f"{shortfall}: the run goes on with the mirror's weights, keys and settings")
                 _write(run, files)
 
 
@@ -164,11 +164,13 @@ def _set_aside(folder: Path, say: Callable[[str], None]) -> None:
 
 
 def _write(run: Path, files: dict[str, bytes]) -> None:
-    for name in sorted(files, key=CONFIG.__eq__):  # with that one, the folder holds a run
+    # `config.yaml` is written last, because with it the folder counts as holding a run.
+    for name in sorted(files, key=lambda name: name == CONFIG):
         write_atomically(run / name, files[name], fsync=True, private=True)
 
 
 def _open(first: Contents, url: str, key: bytes, key_file: Path) -> dict[str, bytes]:
+    """Decrypt the settings and keys in the mirror's newest copy. Raises SettingError."""
     if not first.copies:
         raise SettingError(
             f"launcher.mirror is {url!r}, which holds no checkpoint; allowed: the mirror of a run. "

@@ -65,6 +65,8 @@ def _uncountable(reason: str) -> Exception:
 
 
 class _FirstPart(SingleDeviceStrategy):
+    """A strategy that gives the Trainer the share of the data that learner 0 would get."""
+
     def __init__(self, parts: int) -> None:
         super().__init__("cpu")
         self._slot = DataSlot(0, parts)
@@ -78,6 +80,8 @@ class _FirstPart(SingleDeviceStrategy):
 
 
 class _Counted(Exception):
+    """Ends `fit` before any training, and carries the number of steps out of it."""
+
     def __init__(self, steps: float) -> None:
         self.steps = steps
 

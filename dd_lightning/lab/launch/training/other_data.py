@@ -54,7 +54,7 @@ def _change(data: dict[str, Any], setting: str) -> str:
 
 
 def _leave_out_training_data(of_run: Mapping[str, Any], data: dict[str, Any]) -> None:
-    """The training files may be on other machines, or be the very files that are to be scored."""
+    """Set `train` to false: its files may be on other machines, or be those that are scored."""
     original = build_data(of_run)
     has_own_classes = data.get("classes") is None and not hasattr(original, "zero_shot")
     if has_own_classes and hasattr(type(original), "classes"):  # They must keep their numbers.
@@ -71,8 +71,10 @@ def _check_same_meaning(of_run: Mapping[str, Any], other: Mapping[str, Any]) -> 
             return
         data.prepare_data()
         meanings.append(data.weights_meaning())
-    known, new = meanings
-    if differing := sorted(name for name in known | new if known.get(name) != new.get(name)):
+    of_model, of_data = meanings
+    names = of_model | of_data
+    differing = sorted(name for name in names if of_model.get(name) != of_data.get(name))
+    if differing:
         raise SettingError(
             f"this data differs from the run's in its {' and '.join(differing)}, so the model's "
             "score would mean nothing; allowed: data that is encoded alike."

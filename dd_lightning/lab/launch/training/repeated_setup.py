@@ -1,5 +1,4 @@
-"""Calls a task's `setup` before each evaluation, so that it holds out the same samples every
-time."""
+"""Calls a task's `setup` before each evaluation, so that it always holds out the same samples."""
 
 from __future__ import annotations
 
@@ -43,12 +42,13 @@ class RepeatedSetup:
         self._generators: dict[str, Any] = {}  # likewise, among the owner's attributes
 
     def take_next_call(self) -> None:
+        """Intercept the next call of the owner's `setup`, which the Trainer is about to make."""
         self._owner.setup = self._set_up
 
     def _set_up(self, stage: str) -> None:
         owner = self._owner
         del owner.setup  # A loader may pickle the owner for its workers.
-        if not self._global_states:
+        if not self._global_states:  # the first call
             owner.prepare_data = owner.teardown = _do_nothing
             self._global_states = rng_states()
             for name, value in vars(owner).items():
@@ -61,6 +61,7 @@ class RepeatedSetup:
                 self._tear_down(stage=self._stage)
             self._stage = self._stages.each_time
             self._before_each()
+            # Replay the first call's random state, so that a random split comes out the same.
             restore_rng(self._global_states)
             vars(owner).update(copy.deepcopy(self._generators))
             owner.setup(stage=self._stages.each_time)

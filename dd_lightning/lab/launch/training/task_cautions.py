@@ -36,7 +36,8 @@ def length_cautions(trainer: Any) -> Iterator[str]:
     if not has_epochs or not trainer.lightning_module.automatic_optimization:
         return
     steps = EpochPlan(trainer, 0).steps_of(trainer.max_epochs)
-    if steps < trainer.max_steps or steps > trainer.max_steps == DEFAULT_STEPS:
+    is_cut_by_default = trainer.max_steps == DEFAULT_STEPS and steps > DEFAULT_STEPS
+    if steps < trainer.max_steps or is_cut_by_default:
         yield (
             f"trainer.max_epochs={trainer.max_epochs} takes {steps} steps, but the run is planned "
             f"for {trainer.max_steps}, and ends at the lower number. Set trainer.max_steps={steps}."

@@ -184,8 +184,8 @@ def accelerator_here(name: str) -> str:
 def precision_here(values: Mapping[str, Any], accelerator: str) -> Any:
     """`trainer.precision`. Null is the module's `gpu_precision` on a GPU that computes in bfloat16
     (Ampere or later), and else float32."""
-    if (given := values["trainer"].get("precision")) is not None:
-        return given
+    if (precision := values["trainer"].get("precision")) is not None:
+        return precision
     if accelerator not in ("cuda", "gpu") or torch.cuda.get_device_capability()[0] < 8:
         return "32-true"
     return getattr(get_object(values["task"]["module"]["_target_"]), "gpu_precision", "32-true")

@@ -42,14 +42,15 @@ Load = Callable[[pl.LightningModule], None]
 
 def loss_name(metrics: Mapping[str, Any], task: Mapping[str, Any]) -> str:
     """Return which of the logged metrics is the validation loss. Raises SettingError for none."""
-    given = task.get("validation_loss")
-    for pattern in [re.escape(str(given))] if given else [VALIDATION_LOSS, OTHER_SPELLINGS]:
+    configured = task.get("validation_loss")
+    patterns = [re.escape(str(configured))] if configured else [VALIDATION_LOSS, OTHER_SPELLINGS]
+    for pattern in patterns:
         names = [name for name in metrics if re.fullmatch(f"({pattern}){LIGHTNING_SUFFIXES}", name)]
         if names:
             return min(names, key=len)
     raise SettingError(
         f"the task's validation logs {', '.join(metrics) or 'nothing'}; it must log "
-        f"{given or 'val_loss or val/loss'}. Name another loss with task.validation_loss=NAME."
+        f"{configured or 'val_loss or val/loss'}. Name another loss with task.validation_loss=NAME."
     )
 
 
@@ -100,40 +101,40 @@ class Validation:
         """Return what the task logs with the weights that `load` puts into its module."""
         self._load = load
         try:
-            found = self._validate()
+            metrics = self._validate()
         except Exception as error:
             if self._has_worked or self._stages != BOTH_STAGES:
                 raise
-            found = self._validate_in_one_stage(error)
+            metrics = self._validate_in_one_stage(error)
         if self._has_copy and not self._has_worked:
-            found = self._validate_without_copy()
+            metrics = self._validate_without_copy()
         self._has_worked = True
-        return found
+        return metrics
 
     def _validate_without_copy(self) -> dict[str, float]:
         """No training updates a copy here. An EMA must therefore go, unless the task needs it."""
         stages = self._stages
         self._begin(SINGLE_STAGES["validate"])
         try:
-            found = self._validate()
+            metrics = self._validate()
         except Exception as error:
             log.warning(KEEPS_COPY, error)
             self._begin(stages)
             return self._validate()
         log.warning('the task is set up only for "validate", since on_fit_start copies its weights')
-        return found
+        return metrics
 
     def _validate_in_one_stage(self, error: Exception) -> dict[str, float]:
         """A task may know only the stage `fit`, or this machine may lack its training data."""
         for name, stages in SINGLE_STAGES.items():
             self._begin(stages)
             try:
-                found = self._validate()
+                metrics = self._validate()
             except Exception as later_error:
                 error.add_note(f'With the stage "{name}" alone: {later_error!r}')
                 continue
             log.warning('the task is set up only for "%s", since it failed with %r', name, error)
-            return found
+            return metrics
         self._begin(BOTH_STAGES)
         raise error
 
@@ -186,8 +187,11 @@ def _imitate_fit(trainer: pl.Trainer) -> bool:
 def validation_trainer(values: Mapping[str, Any]) -> pl.Trainer:
     """A Trainer that writes nothing, and validates in the learners' precision with what this
     machine has."""
-    asked = (values["trainer"].get("accelerator"), values.get("evaluate", {}).get("accelerator"))
-    accelerator = "cpu" if "cpu" in asked else accelerator_here("auto")
+    accelerators = (
+        values["trainer"].get("accelerator"),
+        values.get("evaluate", {}).get("accelerator"),
+    )
+    accelerator = "cpu" if "cpu" in accelerators else accelerator_here("auto")
     precision = precision_here(values, accelerator)
     if accelerator == "cpu" and str(precision).startswith("transformer-engine"):
         precision = "bf16-mixed"  # its 8-bit kernels are for GPUs

@@ -25,8 +25,9 @@ class WatchCopies(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
-        place = SOURCES.get(getattr(func, "__name__", ""), len(args))
-        for source in args[place : place + 1]:
+        place = SOURCES.get(getattr(func, "__name__", ""))
+        if place is not None and place < len(args):
+            source = args[place]
             if isinstance(source, Tensor) and source.layout == torch.strided:
                 self.has_copied |= source.data_ptr() in self._addresses
         return func(*args, **kwargs or {})
