@@ -68,7 +68,7 @@ class Run:
 
     def learner(self, address: str, folder: str, end_turn: Callable[[], None]) -> None:
         """The task under our strategy."""
-        watch = LambdaCallback(on_train_batch_end=lambda *given: self._stepped(given[-1], end_turn))
+        watch = LambdaCallback(on_train_batch_end=lambda *args: self._stepped(args[-1], end_turn))
         pl.Trainer(
             strategy=DecoupledDiLoCoStrategy(address, learner="0", data="none"),  # type: ignore[abstract]
             accelerator=self.device.type,
@@ -128,8 +128,8 @@ def main() -> None:
         batches = [{"input_ids": ids} for ids in torch.randint(module.vocab_size, shape)]
         run = Run(module, batches, arguments.device, turn)
         with syncer() as (address, folder):
-            other = run.plain if arguments.control else partial(run.learner, address, folder)
-            first, second = in_turns([run.plain, other], WARM_UP_TURNS)
+            compared = run.plain if arguments.control else partial(run.learner, address, folder)
+            first, second = in_turns([run.plain, compared], WARM_UP_TURNS)
         plain_s = sum(turn.seconds for turn in first)
         rates.append(
             {

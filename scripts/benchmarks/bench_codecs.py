@@ -32,8 +32,8 @@ def main() -> None:
             opened.add(index, *pair)
         seconds[name].append((encoded - began, time.process_time() - encoded))
     medians = {name: torch.tensor(rows).median(0).values for name, rows in seconds.items()}
-    for name, own in medians.items():
-        encode, decode = own / medians["int4"]
+    for name, median_s in medians.items():
+        encode, decode = median_s / medians["int4"]
         print(f"{name}: encoding takes {encode:.2f} of int4's time, decoding {decode:.2f}")
 
 

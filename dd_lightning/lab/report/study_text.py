@@ -63,25 +63,23 @@ def study_answer(study: Study) -> str:
 
 def study_reasons(study: Study) -> list[str]:
     """Return the verdicts for which the answer has no room, and what may explain each."""
-    return [
-        sentence
-        for number, contest in enumerate(contests(study))
-        for sentence in (
-            *([verdict(study, contest)] if number >= MOST_ANSWERS else []),
-            *reasons(study, contest),
-        )
-    ]
+    sentences = []
+    for number, contest in enumerate(contests(study)):
+        if number >= MOST_ANSWERS:
+            sentences.append(verdict(study, contest))
+        sentences.extend(reasons(study, contest))
+    return sentences
 
 
 def _answer(study: Study) -> str:
     name = study.plan.drawn[0]
-    found = contests(study)
+    all_contests = contests(study)
     ranked = _ranked(study.groups, name)
     if not ranked:
         return f"No finished run has measured the {_subject(study)}."
     if len(ranked) == 1:
         return f"The {_subject(study)} was {cell(name, ranked[0][1], len(ranked[0][0].runs))}."
-    if not found:
+    if not all_contests:
         least, most = (
             cell(name, spread, len(group.runs)) for group, spread in (ranked[0], ranked[-1])
         )
@@ -89,8 +87,8 @@ def _answer(study: Study) -> str:
             f"The {_subject(study)} ranged from {least} to {most}. To have the best setting named, "
             f"add 'study.maximize=[{name}]' or 'study.minimize=[{name}]'."
         )
-    sentences = [verdict(study, contest) for contest in found[:MOST_ANSWERS]]
-    if len(found) > MOST_ANSWERS:
+    sentences = [verdict(study, contest) for contest in all_contests[:MOST_ANSWERS]]
+    if len(all_contests) > MOST_ANSWERS:
         sentences.append("The other conditions follow below.")
     sentences.extend(_assumed_direction(study))
     sentences.extend(_time_to_loss(study))
@@ -98,7 +96,9 @@ def _answer(study: Study) -> str:
     seeds = (set(group.values[name].dropna().index) for group, _ in ranked)
     if len(set.intersection(*seeds)) < 2:
         sentences.append("A single seed cannot tell whether that is chance.")
-    return " ".join([*sentences, *(_costs(study) if len(found) == 1 else ())])
+    if len(all_contests) == 1:
+        sentences.extend(_costs(study))
+    return " ".join(sentences)
 
 
 def _assumed_direction(study: Study) -> Iterator[str]:
@@ -141,8 +141,8 @@ def _subject(study: Study) -> str:
 
 
 def _ranked(groups: Sequence[Group], measure: str) -> list[tuple[Group, Spread]]:
-    known = [(group, spread) for group in groups if (spread := group.measures[measure])]
-    return sorted(known, key=lambda pair: pair[1].mean)
+    measured = [(group, spread) for group in groups if (spread := group.measures[measure])]
+    return sorted(measured, key=lambda pair: pair[1].mean)
 
 
 def is_tie(first: Spread, other: Spread) -> bool:
@@ -270,10 +270,12 @@ def _late_learners(study: Study) -> Iterator[str]:
                 next((span.began_s for span in lane if span.state == STEPPING), end_s)
                 for lane in run.series.lanes().values()
             ]
-            if began and max(began) - min(began) > LATE_SHARE * (end_s - min(began)):
-                late.append(
-                    ((max(began) - min(began)) / (end_s - min(began)), study.name_of(group))
-                )
+            if not began:
+                continue
+            delay_s = max(began) - min(began)
+            training_s = end_s - min(began)
+            if delay_s > LATE_SHARE * training_s:
+                late.append((delay_s / training_s, study.name_of(group)))
     if late:
         share, name = max(late)
         yield (
@@ -326,10 +328,11 @@ def _unequal_seeds(study: Study) -> Iterator[str]:
 def _ruined(study: Study) -> Iterator[str]:
     for group in study.groups:
         if count := sum(bool(run.summary.get("ruined")) for run in group.runs):
-            lacks = group.values[LOSS].isna().any()
+            lacks_loss = group.values[LOSS].isna().any()
+            caveat = " A loss that is not finite is in no mean." if lacks_loss else ""
             yield (
                 f"With {study.name_of(group)}, the model looks ruined in {count} of "
-                f"{len(group.runs)} runs.{' A loss that is not finite is in no mean.' * int(lacks)}"
+                f"{len(group.runs)} runs.{caveat}"
             )
 
 

@@ -93,9 +93,9 @@ def _read_run(folder: Path) -> StudyRun:
     elif (folder / SUMMARY).is_file():  # It also has the traffic of a run's other syncers.
         summary = json.loads((folder / SUMMARY).read_text())
     config = read_stored(folder / CONFIG) if (folder / CONFIG).is_file() else record.reader.config
-    given = given_values(recorded_overrides(folder) or ())
+    overrides = given_values(recorded_overrides(folder) or ())
     series = record.series.without_stops()
-    return StudyRun(summary, series, folder=folder, config=config, given=given)
+    return StudyRun(summary, series, folder=folder, config=config, given=overrides)
 
 
 def _measures(run: StudyRun) -> dict[str, float | None]:

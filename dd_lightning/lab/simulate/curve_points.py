@@ -42,7 +42,8 @@ class CurvePoints:
         self._tokens = tokens
         done, whole = (tokens, self._budget) if self._budget else (step, self._max_steps)
         number = int(self._points * done // whole)
-        if not has_merged or not self._made < number < self._points:
+        is_new_point = self._made < number < self._points
+        if not has_merged or not is_new_point:
             return None
         self._made = number
         position = {"run_step": step, "tokens_merged": tokens, "checkpoint_t_s": now_s}

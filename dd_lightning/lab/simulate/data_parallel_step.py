@@ -1,6 +1,7 @@
-"""Makes the steps of several members in one Trainer, for programs that use these released classes.
+"""An earlier data-parallel baseline, in which one Trainer makes the steps of all members (ranks).
 
-It has no epochs and no process group. `algorithm=data_parallel` uses the package `ddp` instead.
+It has no epochs and no process group. It stays for programs that use these released classes;
+`algorithm=data_parallel` uses the package `ddp` instead.
 """
 
 from __future__ import annotations
@@ -23,19 +24,19 @@ from dd_lightning.learner import TokenCounter, restore_rng, rng_states
 
 
 class Member:
-    """One member; it has the data slot that the learner of its number would have.
+    """One data-parallel rank. It has the data slot that the learner of its number would have.
 
     Args:
-        data: of its own. Where it has no state of its own, a job that goes back to a checkpoint
-            begins the data anew, as Lightning does.
-        random: as its process would begin.
+        data: the member's own DataModule. If that has no `state_dict`, a job that goes back to a
+            checkpoint begins the data anew, as Lightning does.
+        random: the state of the random generators with which the member's process would begin.
     """
 
     def __init__(self, index: int, data: pl.LightningDataModule, random: RandomState) -> None:
         self.index = index
         self.data = data
         self.random = random
-        self.tokens = 0  # of the step under way, as the two below
+        self.tokens = 0  # This and the next two count the current step.
         self.loss = 0.0  # the sum over its micro-batches
         self.batches = 0
         self._loader: Any = None
@@ -46,7 +47,7 @@ class Member:
         return self.loss / max(1, self.batches)
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Its process begins anew, at the state of a checkpoint."""
+        """Restart the member at a checkpoint's data position and random state."""
         self._loader = None
         with self.random.used():
             self.data.load_state_dict(dict(state["data"]))
@@ -54,13 +55,13 @@ class Member:
             restore_rng(state["random"])
 
     def state(self) -> dict[str, Any]:
-        """For a checkpoint: plain values and tensors."""
+        """Return the data position and the random state, as plain values and tensors."""
         with self.random.used():
             random = rng_states()
         return {"data": self.data.state_dict(), "random": random}
 
     def next_batch(self, trainer: pl.Trainer) -> Any:
-        """Draw one and bring it to the device, through the hooks that Lightning calls."""
+        """Draw a batch and move it to the device, through the hooks that Lightning calls."""
         try:
             batch = next(self._iterate() if self._batches is None else self._batches)
         except StopIteration:  # a new epoch of its own
@@ -83,7 +84,7 @@ class Member:
 
 
 class Tickets:
-    """What the Trainer takes for its training data: a number for each micro-batch, without end."""
+    """A stand-in for the Trainer's training loader, which numbers the micro-batches without end."""
 
     def __iter__(self) -> Iterator[Tensor]:
         number = 0
@@ -92,11 +93,11 @@ class Tickets:
             number += 1
 
     def state_dict(self) -> dict[str, Any]:
-        """Nothing: the members keep their own positions."""
+        """Return no state, because the members keep their own positions."""
         return {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Nothing."""
+        """Restore nothing; see `state_dict`."""
 
 
 class JobData(pl.LightningDataModule):
@@ -122,7 +123,8 @@ class JobData(pl.LightningDataModule):
         return data.val_dataloader() if is_overridden("val_dataloader", data) else []
 
     def state_dict(self) -> dict[str, Any]:
-        self._members[0].random = RandomState.current()  # its own, outside of a step
+        # Outside of a step, the process's random state is that of member 0.
+        self._members[0].random = RandomState.current()
         return {"members": [member.state() for member in self._members]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -137,13 +139,14 @@ class JobData(pl.LightningDataModule):
 class DataParallelStep(SingleDeviceStrategy):
     """A Lightning strategy that makes the steps of a job.
 
-    Every member counts alike, as in DDP: its mean over its own batch, whatever its tokens. All else
-    is the Trainer's: precision, clipping, accumulation, schedules, callbacks. Hooks that the
-    training loop gives a batch (`on_train_batch_start`, `_end`) get the number of the micro-batch.
+    As in DDP, each member's mean loss has the same weight, however many tokens it has. The Trainer
+    does all else: precision, clipping, accumulation, schedules and callbacks. The hooks
+    `on_train_batch_start` and `on_train_batch_end` get the micro-batch's number as their batch.
 
     Args:
-        members: all that the job may have.
-        next_step: called before each optimizer step; the numbers of those that make it.
+        members: all members that the job may have, whether online or not.
+        next_step: is called before each optimizer step, and returns the indices of the members
+            that take part in it.
     """
 
     lightning_module: Any  # never None while it trains
@@ -170,7 +173,7 @@ class DataParallelStep(SingleDeviceStrategy):
         model.optimizer_zero_grad = lambda *_: None
 
     def batch_to_device(self, batch: Any, *arguments: Any, **keywords: Any) -> Any:
-        """A ticket stays where it is."""
+        """Move a validation batch to the device, but not a training ticket."""
         if self.lightning_module.trainer.training:
             return batch
         return super().batch_to_device(batch, *arguments, **keywords)
@@ -182,14 +185,14 @@ class DataParallelStep(SingleDeviceStrategy):
         random states is what stays: DDP also broadcasts the buffers of rank 0.
         """
         self._begin(int(ticket))
-        self.members[0].random = RandomState.current()  # its own is what is drawn outside too
+        self.members[0].random = RandomState.current()  # Draws outside of a step are member 0's.
         module = self.lightning_module
         (first, *others) = self._present
         if self._micro == 0:
             trainer = module.trainer
             place = trainer.current_epoch, trainer.fit_loop.batch_idx
             type(module).optimizer_zero_grad(module, *place, trainer.optimizers[0])
-        # copied whole: what BatchNorm writes in a member's forward pass leaves no trace
+        # The other members' updates of buffers, such as BatchNorm's statistics, are undone below.
         buffers = [(buffer, buffer.clone()) for buffer in module.buffers() if others]
         total = 0.0
         for member in others:
@@ -207,7 +210,7 @@ class DataParallelStep(SingleDeviceStrategy):
         return {**output, "loss": loss} if isinstance(output, Mapping) else loss
 
     def _begin(self, ticket: int) -> None:
-        """Find out who takes part; an optimizer that looks twice gets the same batches."""
+        """Begin a micro-batch. An optimizer that repeats its closure gets the same batches."""
         if ticket == self._ticket:
             return
         self._ticket = ticket

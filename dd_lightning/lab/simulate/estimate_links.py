@@ -89,7 +89,7 @@ def ways_of(learners: int, network: WanProfile, up: float, down: float, step_s: 
     sharing = Counter(regions)
     sent_up = up + HEADER_BYTES_UP
     sent_down = down + HEADER_BYTES_DOWN
-    found = []
+    ways = []
     for region in regions:
         link = network.link(region)
         rtt_s = link.rtt_ms / 1e3
@@ -104,12 +104,13 @@ def ways_of(learners: int, network: WanProfile, up: float, down: float, step_s: 
             sharing[region] * _line_s(link, sent_down, "down"),
         )
         idles = link.tcp != "none" and step_s > rtt_s + RTO_MIN_S  # else the window stays open
-        found.append(Way(region, rtt_s, alone_s, up_s, down_s, idles * slow_start_s(uplink, up)))
-    ups = _sharing_line([way.up_s for way in found], syncer_line_s(network, sent_up))
-    downs = _sharing_line([way.down_s for way in found], syncer_line_s(network, sent_down))
+        ramp_s = slow_start_s(uplink, up) if idles else 0.0
+        ways.append(Way(region, rtt_s, alone_s, up_s, down_s, ramp_s))
+    ups = _sharing_line([way.up_s for way in ways], syncer_line_s(network, sent_up))
+    downs = _sharing_line([way.down_s for way in ways], syncer_line_s(network, sent_down))
     return [
         replace(way, alone_s=way.alone_s + up_s - way.up_s, up_s=up_s, down_s=down_s)
-        for way, up_s, down_s in zip(found, ups, downs, strict=True)
+        for way, up_s, down_s in zip(ways, ups, downs, strict=True)
     ]
 
 
@@ -151,8 +152,8 @@ def slow_start_s(link: Link, num_bytes: float) -> float:
     waits = 0
     sent = window
     while sent < num_bytes and window < path_bytes:
-        window = 2 * window
-        waits = waits + 1
+        window *= 2
+        waits += 1
         sent += window
     return waits * rtt_s - transfer_s(link, sent - window)  # which have left meanwhile
 
@@ -199,7 +200,8 @@ class RoundTimes:
 
     def latency_steps(self, way: Way) -> float:
         """Return the steps from the copy of a fragment until its merge is applied."""
-        arrival_s = max(way.arrival_s, self._quorum_s + self._grace_s * self.adapts)
+        grace_s = self._grace_s if self.adapts else 0.0
+        arrival_s = max(way.arrival_s, self._quorum_s + grace_s)
         steps = (
             LATENCY_STEPS * way.slowness + (arrival_s + self._work_s + way.down_s) / self._step_s
         )
@@ -307,9 +309,8 @@ class RoundTimes:
         """
         algorithm = self._algorithm
         in_flight = min(int(algorithm.overlap / self._steps) + 1, algorithm.fragments, room)
-        trip_s = self._work_s + sorted(
-            way.arrival_s + way.ramp_s + way.down_s for way in self.ways
-        )[self._quorum - 1]  # fmt: skip
+        trips_s = sorted(way.arrival_s + way.ramp_s + way.down_s for way in self.ways)
+        trip_s = self._work_s + trips_s[self._quorum - 1]
         steps_after = max(0.0, in_flight * self._steps - algorithm.overlap)  # to the next upload
         needed_s = (trip_s + steps_after * self._step_s) / in_flight
         return max(needed_s, self._of_quorum("busy_s")), in_flight

@@ -1,4 +1,4 @@
-"""Says whether unequal sites are worth it: what fits where, the days for a budget, and the bill."""
+"""Plans a run at unequal sites for `dd-lightning estimate`: what fits where, the days, the bill."""
 
 from __future__ import annotations
 
@@ -210,7 +210,8 @@ class Planner:
     def plan(self, candidates: Sequence[Candidate]) -> tuple[Plan, Run | None]:
         """Return the plan, and the run at the sites that the model fits, if they are several."""
         rows = [self._fit(candidate) for candidate in candidates]
-        if not (sites := [row.site for row in rows if row.fits]):
+        sites = [row.site for row in rows if row.fits]
+        if not sites:
             return Plan(tuple(rows)), None
         alone = min(
             (self._alone(site) for site in sites), key=lambda outcome: (outcome.days, outcome.bill)
@@ -227,22 +228,25 @@ class Planner:
             return Plan(tuple(rows), together, alone, places, None, in_vain), run
         # At worst thin sites add nothing to the largest site, as in the benchmark.
         ranked = sorted(together.tokens_per_day.items(), key=lambda pair: -pair[1])
-        every = [tokens for _, tokens in ranked]
-        sure = [every[0], *(tokens for name, tokens in ranked[1:] if name not in together.thin)]
+        of_all_sites = [tokens for _, tokens in ranked]
+        of_sure_sites = [
+            of_all_sites[0],
+            *(tokens for name, tokens in ranked[1:] if name not in together.thin),
+        ]
         codec = run.config.algorithm.codec
         has_two_bits = codec in (TWO_BITS, "int2")
         if has_two_bits:  # then every site sends as few bits as a thin one
-            sure = every[:1]
-        least = worth_of(sure)[0]
-        most = worth_of(every)[1]
+            of_sure_sites = of_all_sites[:1]
+        least = worth_of(of_sure_sites)[0]
+        most = worth_of(of_all_sites)[1]
         days = (self.budget / max(most, 1.0), self.budget / max(least, 1.0))
         plan = Plan(tuple(rows), together, alone, places, days, unmeasured=_unmeasured(run.config))
         cheaper = self._in_two_bits(sites, together) if codec == AUTO else None
         return replace(plan, in_two_bits=cheaper, has_two_bits=has_two_bits), run
 
     def _in_two_bits(self, sites: Sequence[Candidate], usual: Outcome) -> Outcome | None:
-        found, _ = self._together(sites, str(usual.syncer_region), codec=TWO_BITS)
-        return found if found.traffic_bytes < (1 - LEAST_SAVING) * usual.traffic_bytes else None
+        outcome, _ = self._together(sites, str(usual.syncer_region), codec=TWO_BITS)
+        return outcome if outcome.traffic_bytes < (1 - LEAST_SAVING) * usual.traffic_bytes else None
 
     def _fit(self, site: Candidate) -> SitePlan:
         """Say whether the training state fits a GPU beside what a learner adds to it."""
@@ -255,7 +259,8 @@ class Planner:
             needed = training_bytes(self.parameters, frozen, machine, site.autocasts)
             needed += device_memory(algorithm, self.parameters, machine)[0]
             free = max(site.work.activation_bytes, LEAST_FREE * machine.gpu_memory)
-            if fits := needed + free <= machine.gpu_memory:
+            fits = needed + free <= machine.gpu_memory
+            if fits:
                 break
         return SitePlan(site, needed, fits)
 
@@ -278,17 +283,19 @@ class Planner:
         pairs = {frozenset(pair) for pair in self.network.links}
         linked = [a for a in regions if all(a == b or {a, b} in pairs for b in regions)]
         tried = linked[:MOST_PLACES] or [self.network.syncer_region]
-        found = [self._together(sites, region)[0] for region in tried]
+        outcomes = [self._together(sites, region)[0] for region in tried]
         # Rare merges save time and traffic, but the model learns less, so they never win a place.
         # The same holds for fewer bits at the largest site.
-        usual = SPARSE_FACTOR * min(outcome.stretch for outcome in found)
-        enough = SAME_TIME * min(outcome.days for outcome in found if outcome.stretch <= usual)
+        max_stretch = SPARSE_FACTOR * min(outcome.stretch for outcome in outcomes)
+        good_enough_days = SAME_TIME * min(
+            outcome.days for outcome in outcomes if outcome.stretch <= max_stretch
+        )
 
         def rank(outcome: Outcome) -> tuple[float, ...]:
-            cost = max(outcome.days, enough), outcome.traffic, outcome.traffic_bytes
-            return max(outcome.stretch, usual), largest_of(sites) in outcome.thin, *cost
+            cost = max(outcome.days, good_enough_days), outcome.traffic, outcome.traffic_bytes
+            return max(outcome.stretch, max_stretch), largest_of(sites) in outcome.thin, *cost
 
-        return tuple(sorted(found, key=rank))
+        return tuple(sorted(outcomes, key=rank))
 
     def _alone(self, site: Candidate) -> Outcome:
         per_day = site.step_tokens / site.step_s * DAY_S
@@ -299,6 +306,7 @@ class Planner:
     def _together(
         self, sites: Sequence[Candidate], region: str, codec: str | None = None
     ) -> tuple[Outcome, Run]:
+        """Estimate a run of these sites with the syncer in `region`, and add up its bill."""
         regions = tuple(site.region for site in sites)
         steps = self._steps(sites)
         network = structs.replace(self.network, syncer_region=region, learner_regions=regions)
@@ -313,30 +321,30 @@ class Planner:
             algorithm = structs.replace(config.algorithm, codec=codec)
             config = structs.replace(config, algorithm=algorithm)
         run = self.estimate(config, network, [site.machine for site in sites], steps)
-        found = run.found
-        pairs = list(zip(sites, found.learners, strict=True))
+        estimate = run.found
+        pairs = list(zip(sites, estimate.learners, strict=True))
         per_day = {
             site.name: site.step_tokens / row.step_s * DAY_S * row.merged_share
             for site, row in pairs
         }
         days = self.budget / max(sum(per_day.values()), 1.0)
-        rounds = days * DAY_S / found.step_s  # the run's steps, by which bytes are counted
-        home = next((site.egress_price for site in sites if site.region == region), None)
+        rounds = days * DAY_S / estimate.step_s  # the run's steps, by which bytes are counted
+        home_price = next((site.egress_price for site in sites if site.region == region), None)
         far = [(site, row) for site, row in pairs if site.region != region]
         up = [(rounds * row.bytes_up_per_step, site.egress_price or 0.0) for site, row in far]
         down = rounds * sum(row.bytes_down_per_step for _, row in far)
-        sent = [*up, (down, self.egress_price if home is None else home)]
-        hour = self.syncer_price + sum(site.price or 0.0 for site in sites)
+        sent = [*up, (down, self.egress_price if home_price is None else home_price)]
+        hourly_price = self.syncer_price + sum(site.price or 0.0 for site in sites)
         traffic = sum(num_bytes * price for num_bytes, price in sent) / 1e9
-        total = sum(num_bytes for num_bytes, _ in sent)
-        until_merged = math.ceil(days * DAY_S / min(row.step_s for row in found.learners))
+        total_bytes = sum(num_bytes for num_bytes, _ in sent)
+        until_merged = math.ceil(days * DAY_S / min(row.step_s for row in estimate.learners))
         run = run._replace(steps=self.steps or until_merged)
-        stretch = found.steady_h / run.config.algorithm.sync_every
+        stretch = estimate.steady_h / run.config.algorithm.sync_every
         bits = full_allowance(run.config.algorithm.codec).bits
         thin = tuple(
             site.name
             for site, row in pairs
             if row.merged_share and (stretch > SPARSE_FACTOR * row.turns_up or row.bits_up < bits)
         )
-        costs = (24 * days * hour, traffic, total)
+        costs = (24 * days * hourly_price, traffic, total_bytes)
         return Outcome((*per_day,), region, per_day, days, *costs, stretch, thin), run

@@ -80,9 +80,10 @@ class FirstChannel(VirtualSyncerChannel):
 
     def end_soon(self, session: str, reason: str) -> None:
         """End a session that a further syncer has closed."""
-        if (found := self._sessions.get(session)) is not None and found.open_at_syncer:
-            self.lost(found, reason)
-            found.close_at_syncer()
+        virtual_session = self._sessions.get(session)
+        if virtual_session is not None and virtual_session.open_at_syncer:
+            self.lost(virtual_session, reason)
+            virtual_session.close_at_syncer()
 
     def allowed_keys(self) -> dict[bytes, str]:
         """Return no keys, since a simulated run has none."""
@@ -93,7 +94,7 @@ class VirtualLink:
     """A `Link` whose orders are carried out within the call that sends them."""
 
     def __init__(self, index: int, rack: Rack) -> None:
-        assert rack.first is not None  # it makes its links
+        assert rack.first is not None  # The first syncer is the one that makes the links.
         self.session = ""  # by which the further syncer knows it; "": it is not connected
         self.first = rack.first
         self._index = index
@@ -154,7 +155,7 @@ class FurtherChannel:
             link.connect()
 
     def close(self) -> None:
-        """Let the process be gone."""
+        """Remove this syncer from the run, as if its process had ended."""
         if self._rack.further.get(self._index) is self:
             del self._rack.further[self._index]
             if (link := self._rack.links.get(self._index)) is not None:

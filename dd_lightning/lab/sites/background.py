@@ -57,6 +57,7 @@ def is_running(folder: Path) -> bool:
 
 @contextlib.contextmanager
 def _pulsing(folder: Path) -> Iterator[None]:
+    """Rewrite the pulse file from a thread, as a heartbeat in place of a file lock."""
     ended = threading.Event()
 
     def beat() -> None:
@@ -114,7 +115,7 @@ def attach(runner: SiteRunner, interrupt: Interrupt) -> int:
     hangup = select.poll()
     hangup.register(sys.stdout, select.POLLHUP)
     while (started is not None and started.poll() is None) or is_running(folder):
-        if hangup.poll(5000 * POLL_S) or interrupt.requested:
+        if hangup.poll(5000 * POLL_S) or interrupt.requested:  # `poll` takes milliseconds
             return ExitCode.MOVED
     code = int((folder / LOCK).read_text() or ExitCode.MOVED)
     if code in (ExitCode.FAILED, ExitCode.WRONG_SETTING):

@@ -67,12 +67,12 @@ def current_settings(file: SiteFile, changes: Mapping[str, Any]) -> dict[str, An
         is_of_syncer = _is_of_run(key) and _names_code({key: value})
         if value != value_at(values, key) and not is_of_syncer:
             set_value(values, key, value)
-    own = read_site(file.name, file.own)
-    values = with_site(values, file.name, own)
+    from_join = read_site(file.name, file.own)
+    values = with_site(values, file.name, from_join)
     pairs = {key: (value_at(file.settings, key), value_at(values, key)) for key in changes}
     if refused := [key for key, (old, new) in pairs.items() if not _is_harmless(key, old, new)]:
         raise SettingError(STALE.format(keys=", ".join(refused)))
-    values["launcher"]["changed"] = [*changes, *(f"task.{part}" for part in own.task)]
+    values["launcher"]["changed"] = [*changes, *(f"task.{part}" for part in from_join.task)]
     return values
 
 
@@ -82,11 +82,14 @@ def _is_of_run(key: str) -> bool:
 
 
 def _is_harmless(key: str, old: Any, new: Any) -> bool:
+    """Return whether a site may take this change from the syncer, without a new file."""
     if old == new:
         return True
     if key == ARGUMENTS:  # only numbers, such as a length or a rate
-        words = [[NUMBER.sub(r"\g<1>0", str(word)) for word in words or ()] for words in (old, new)]
-        return words[0] == words[1]
+        old_words, new_words = (
+            [NUMBER.sub(r"\g<1>0", str(word)) for word in words or ()] for words in (old, new)
+        )
+        return old_words == new_words
     return May.SEND in permissions_of(key) and not _names_code({key: new})
 
 

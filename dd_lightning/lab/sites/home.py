@@ -92,10 +92,10 @@ class HomeHost(HeadHost):
             return
         late = f"its check has not ended within launcher.queue_s = {timeout_s:g} s"
         if failed := [site for site in sites if site.exit_code != ExitCode.FINISHED]:
-            said = (
+            lines = (
                 f"site {site.name}: {site.last_line if site.exit_code else late}" for site in failed
             )
-            raise OSError("\n".join(said))
+            raise OSError("\n".join(lines))
 
     def expects_learners(self) -> bool:
         """Return whether some site may still train.
@@ -123,8 +123,9 @@ class HomeHost(HeadHost):
         started = [site for site in self._remote.values() if site.action == ATTACH]
         is_over = self._is_over()
         syncers = self.processes.syncers()
-        for syncer in () if is_over else syncers:
-            syncer.ends_by = signal.SIGTERM
+        if not is_over:
+            for syncer in syncers:
+                syncer.ends_by = signal.SIGTERM
         try:
             problems = super().end()
             if any(syncer.exit_code() == ExitCode.FAILED for syncer in syncers):
@@ -132,8 +133,8 @@ class HomeHost(HeadHost):
             for site in started:
                 site.poll(connects=False)
             for name, (code, reason) in self._ends().items():
-                is_said = name in self._remote and not started  # by `start`
-                if code not in IN_ORDER and not is_said:
+                is_reported = name in self._remote and not started  # by `start`
+                if code not in IN_ORDER and not is_reported:
                     problems.append(f"site {name} has failed: {reason}")
             if not is_over and len(self._ends()) < len(self._names):
                 self._say("the sites train on, and return when the run is resumed")
@@ -157,7 +158,8 @@ class HomeHost(HeadHost):
             return True
         rows = read_recent(self._folder / TAPE) if (self._folder / TAPE).exists() else ()
         marks = [row.get("status") for row in rows if row["event"] in ("syncer_start", "run_end")]
-        return bool(self._names) and marks[-1:] in (["finished"], ["interrupted"])
+        has_ended_in_order = bool(marks) and marks[-1] in ("finished", "interrupted")
+        return bool(self._names) and has_ended_in_order
 
     def _attend(self, seconds: float) -> None:
         """Poll the SSH connections, invite sites that were added, and then sleep."""
@@ -282,13 +284,13 @@ def add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
     file = write_site_file(run, values, name)
     text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
     write_atomically(run / CONFIG, text, private=True)
-    said = [_next_step(run, file, site)]
+    lines = [_next_step(run, file, site)]
     share = file.share
     if share.slot is None and values["algorithm"].get("max_learners"):
-        said += ["warning: algorithm.max_learners is reached, so it is let in once a site is gone"]
+        lines += ["warning: algorithm.max_learners is reached, so it is let in once a site is gone"]
     if share.count == 1 and any(other.dataset == share.dataset for other in others):
-        said += [
+        lines += [
             "warning: other sites read the same data. Give it files of its own, or begin a run "
             "with algorithm.max_learners, which keeps a part for sites that come later"
         ]
-    return said
+    return lines

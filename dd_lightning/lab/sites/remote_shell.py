@@ -109,10 +109,10 @@ class Transcript:
     def _setup_failure(self, code: int, number: int) -> str:
         command = dict(enumerate(self._setup.split("\n"), 1)).get(number, "")
         where = f" in line {number} ({mask_command(command)})" if command else ""
-        said = f"`setup` has failed{where}: {self.last_line or f'exit code {code}'}"
+        message = f"`setup` has failed{where}: {self.last_line or f'exit code {code}'}"
         if code == NOT_FOUND or "conda" in command:
-            said += (
+            message += (
                 ". What ~/.bashrc defines for interactive shells is missing here: source the "
                 "tool's own script first, such as conda's etc/profile.d/conda.sh"
             )
-        return said
+        return message

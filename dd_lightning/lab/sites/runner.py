@@ -111,8 +111,8 @@ class SiteRunner:
         except OutageError as error:
             if not self.site.unsent.exists():
                 raise
-            said = str(error) if str(error).endswith((".", "?")) else f"{error}."
-            raise OutageError(f"{said} {advice}") from error
+            sentence = str(error) if str(error).endswith((".", "?")) else f"{error}."
+            raise OutageError(f"{sentence} {advice}") from error
         if self.site.rank == 0 and self.site.unsent.exists():
             self.site.say(f"is told to end. {advice}")
         return code
@@ -137,14 +137,14 @@ class SiteRunner:
             return code
         goes_on = code == ExitCode.MOVED or (once and code not in FINAL)
         state = CRASHED if reason else ""
-        told = reason
+        reported_reason = reason
         if not reason and (self.site.folder / STOP).exists():
             state = LEFT
-            told = STOPPED
+            reported_reason = STOPPED
         try:
             within_s = 0.0 if goes_on else LAST_REPORT_S
             final_code = None if goes_on else code
-            self._uplink.report(within_s, final_code, told, self.is_told_to_end, state)
+            self._uplink.report(within_s, final_code, reported_reason, self.is_told_to_end, state)
         except (OutageError, SettingError) as error:
             if self.site.rank == 0 or reason:  # other ranks do not hear that a run was stopped
                 self.site.say(f"its last report stays in {self.site.learner_folder}: {error}")
@@ -205,10 +205,10 @@ class SiteRunner:
             decision = restarts.after_seconds(code, time.monotonic() - began_s)
             if decision.what != RESTART:
                 return ExitCode.FAILED, f"given up ({decision.why}): {reason}"
-            said = f"{reason or 'its learner has ended before the run'}; it is started again"
-            self.site.say(said)
+            message = f"{reason or 'its learner has ended before the run'}; it is started again"
+            self.site.say(message)
             state = CRASHED if reason else STARTING
-            self._uplink.report(launcher.queue_s, None, said, self.is_told_to_end, state)
+            self._uplink.report(launcher.queue_s, None, message, self.is_told_to_end, state)
             time.sleep(decision.pause_s)
 
     def _start(self) -> tuple[int, str]:
@@ -258,6 +258,7 @@ class SiteRunner:
         return ExitCode.FINISHED
 
     def _watch(self, command: Sequence[str], environment: dict[str, str]) -> tuple[int, str]:
+        """Run a command, show its log and report home. Return its exit code and any reason."""
         log = self.site.learner_folder / (
             f"learner-{self.site.rank}.log" if self.site.rank else "learner.log"
         )
@@ -294,8 +295,8 @@ class SiteRunner:
     def _show(self, output: str) -> None:
         show(output)
         self._is_run_stopped |= RUN_STOPPED in output
-        if found := re.search(f"{WORK_LOST}.*", output):
-            self._lost_work = found[0]
+        if match := re.search(f"{WORK_LOST}.*", output):
+            self._lost_work = match[0]
         for warning in WARNING.findall(output):
             self._uplink.quote(warning)
 

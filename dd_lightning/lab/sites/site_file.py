@@ -185,10 +185,10 @@ def settings_of_site(values: Mapping[str, Any], name: str) -> dict[str, Any]:
     loggers = values["logger"] or {}
     at_home = ("sites", "address", "ssh_command", "resume", "mirror", "metrics", "recovery_key")
     noted = ("changed", "ranks", "other_syncers")
-    own = {key: value for key, value in launcher.items() if key not in (*at_home, *noted)}
+    for_site = {key: value for key, value in launcher.items() if key not in (*at_home, *noted)}
     settings = {
         **values,
-        "launcher": own | {"name": "local", "listen": LOOPBACK},
+        "launcher": for_site | {"name": "local", "listen": LOOPBACK},
         "logger": {"csv": loggers["csv"]} if "csv" in loggers else None,
         "learner": values["learner"] | {"share": msgspec.to_builtins(shares_of(values)[name])},
     }
@@ -233,8 +233,8 @@ def write_addresses(folder: Path, addresses: Sequence[str]) -> None:
     """Put the syncers' addresses into a site's folder, where its learner looks at every dial."""
     (folder / "syncer").mkdir(exist_ok=True)
     make_folders(folder, len(addresses))
-    for own, address in zip(syncer_folders(folder), addresses, strict=True):
-        Ports(address).write(own)
+    for syncer_folder, address in zip(syncer_folders(folder), addresses, strict=True):
+        Ports(address).write(syncer_folder)
 
 
 def _own_address(folder: Path) -> str:

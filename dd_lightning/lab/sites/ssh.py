@@ -105,8 +105,9 @@ class SshSite:
             self.last_line = "its sshd refuses the tunnel; see AllowTcpForwarding there."
             retries = self.action == ATTACH or self._failures + 1 < TUNNEL_TRIES
             self._ended(ExitCode.FAILED, retries)
-        elif (own := self._transcript.exit_code) is not None:
-            self._ended(own, self.action == ATTACH and own not in (*FINAL, ExitCode.FAILED))
+        elif (join_code := self._transcript.exit_code) is not None:
+            is_transient = join_code not in (*FINAL, ExitCode.FAILED)
+            self._ended(join_code, self.action == ATTACH and is_transient)
         elif code is not None:
             self._explain(code)
             self._ended(ExitCode.FAILED, self.action == ATTACH)
@@ -143,8 +144,8 @@ class SshSite:
         with contextlib.suppress(OSError), self._log.open("a") as log:  # a full disk ends no run
             log.writelines(f"{line}\n" for line in lines)
         for line in lines:
-            if (said := line.removeprefix(prefix)).startswith(ATTACHED):
-                self._say(prefix + said)
+            if (message := line.removeprefix(prefix)).startswith(ATTACHED):
+                self._say(prefix + message)
                 self._lost_s = None
 
     def _explain(self, code: int) -> None:
@@ -167,6 +168,7 @@ class SshSite:
             )
 
     def _ended(self, code: int, retries: bool) -> None:
+        """Close the connection, and either record `code` or plan a retry with back-off."""
         self.close()
         is_silent = self.last_line.startswith(ATTACHED)
         self._last_failure = "its SSH connection has ended" if is_silent else self.last_line

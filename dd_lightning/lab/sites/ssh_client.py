@@ -60,7 +60,8 @@ class SshClient:
         environment.pop("SSH_ASKPASS_REQUIRE", None)
         command = [*self._command, "-T", *(f"-o{option}" for option in OPTIONS)]
         command += [word for forwarding in tunnel.split() for word in ("-R", forwarding)]
-        command += [] if uses_master else ["-S", "none"]
+        if not uses_master:
+            command += ["-S", "none"]
         command += ["--", self._destination, REMOTE_SHELL]
         child = Child("ssh", command, output, environment, keep_stdin=True)
         child.tell(script)
@@ -83,8 +84,8 @@ class SshClient:
 
     @cached_property
     def _control_path(self) -> str | None:
-        found = re.search(r"^controlpath (.+)", self._ask("-G") or "", re.MULTILINE)
-        return found[1] if found else None
+        match = re.search(r"^controlpath (.+)", self._ask("-G") or "", re.MULTILINE)
+        return match[1] if match else None
 
     def _ask(self, *options: str) -> str | None:
         """Return the output of an ssh that makes no connection, or None if it fails."""

@@ -65,7 +65,7 @@ def write_syncer_files(run: Path, settings: Settings) -> list[str]:
     """Write a file for each syncer in `launcher.other_syncers`. Return what to tell the user."""
     launcher = settings.launcher
     count = settings.experiment.syncers
-    said = []
+    lines = []
     for index, address in enumerate(launcher.other_syncers or (), 1):
         folder = part_folder(run, index, count) / "syncer"
         folder.mkdir(parents=True, exist_ok=True)
@@ -82,11 +82,11 @@ def write_syncer_files(run: Path, settings: Settings) -> list[str]:
         make_private_folder(run / FOLDER)
         path = run / FOLDER / f"syncer-{index}.key"
         write_private(path, msgspec.to_builtins(file), HEAD)
-        said.append(
+        lines.append(
             f"{file.name}: copy {path} to {parse_address(address).host} and run `dd-lightning join "
             f"{path.name}` there"
         )
-    return said
+    return lines
 
 
 def run_syncer(path: Path, parent: Path, settings: Sequence[str], once: bool) -> int:

@@ -69,11 +69,14 @@ class Updates:
         self.refuse_stale_file()
         settings, _ = self._current()
         write_private(self._site.folder / CURRENT, settings)
-        for key, value in self._uplink.changes.items() if self._site.rank == 0 else ():
-            if value_at(settings, key) != value_at(self._site.file.settings, key):
-                self._site.say(f"takes {key}={value} from the run")
-            elif value_at(self._site.file.own, key) not in (None, value):
-                self._uplink.warn(f"it keeps the {key} that `join` was given, and not the run's")
+        if self._site.rank == 0:
+            for key, value in self._uplink.changes.items():
+                if value_at(settings, key) != value_at(self._site.file.settings, key):
+                    self._site.say(f"takes {key}={value} from the run")
+                elif value_at(self._site.file.own, key) not in (None, value):
+                    self._uplink.warn(
+                        f"it keeps the {key} that `join` was given, and not the run's"
+                    )
         return settings
 
     def plan_restart(self, status: dict[str, Any]) -> None:

@@ -125,14 +125,14 @@ class Uplink:
 
     def _send(self, report: SiteReport) -> None:
         address = str(locate(each_syncer(self._syncer())[0]))
-        found = lookup(address, ATTEMPT_S)
-        if about_keys(self.keys, found.key_fingerprint, ""):
+        endpoint = lookup(address, ATTEMPT_S)
+        if about_keys(self.keys, endpoint.key_fingerprint, ""):
             raise SettingError(
                 f"its key is for the syncer {self.keys.fingerprint}, and the one at {address} is "
-                f"{found.key_fingerprint or 'without keys'}. Every run writes new files: copy "
+                f"{endpoint.key_fingerprint or 'without keys'}. Every run writes new files: copy "
                 "this site's again."
             )
-        channel = OperatorChannel(found, connect_timeout_s=ATTEMPT_S, keys=self.keys)
+        channel = OperatorChannel(endpoint, connect_timeout_s=ATTEMPT_S, keys=self.keys)
         with contextlib.closing(channel):
             answer = channel.ask(REPORT, ATTEMPT_S, body=msgspec.to_builtins(report))
             self.changes = answer["changes"]

@@ -41,6 +41,8 @@ def run_hooks_alone(data: pl.LightningDataModule, alone: Callable[[], Any]) -> N
 
 
 class _HookAlone:
+    """A data module's hook that runs as if its member were the only rank."""
+
     def __init__(self, data: pl.LightningDataModule, name: str, alone: Callable[[], Any]) -> None:
         self._hook = getattr(data, name)
         self._alone = alone

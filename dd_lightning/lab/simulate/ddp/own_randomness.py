@@ -56,15 +56,19 @@ class OwnRandomness:
         self._streams.make_own()
 
     def _as_member_0(self, draw: Callable[[], Result]) -> Callable[[], Result]:
+        """Wrap `draw` so that every member runs it with member 0's random state."""
+
         def draw_alike() -> Result:
-            first = self._ranks.meet("a draw of the data", RandomState.current(), itemgetter(0))
+            of_member_0 = self._ranks.meet(
+                "a draw of the data", RandomState.current(), itemgetter(0)
+            )
             if self._ranks.current == 0:
                 return draw()
-            own = RandomState.current()
-            first.restore()
+            own_state = RandomState.current()
+            of_member_0.restore()
             try:
                 return draw()
             finally:
-                own.restore()
+                own_state.restore()
 
         return draw_alike

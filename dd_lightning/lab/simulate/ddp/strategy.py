@@ -175,9 +175,9 @@ class MemberStrategy(DDPStrategy):
                     if tensor.shape == first.shape:  # else it is a cache that each member grows
                         tensor.data.copy_(first.data)
 
-        own = list(tensors)
-        if own and self.ranks.count > 1:
-            self.ranks.meet(operation, own, copy)
+        own_tensors = list(tensors)
+        if own_tensors and self.ranks.count > 1:
+            self.ranks.meet(operation, own_tensors, copy)
 
     def _average(self, by_rank: list[list[Tensor]]) -> None:
         first, *others = self._present()
