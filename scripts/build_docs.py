@@ -26,7 +26,7 @@ BUILD_S = 600
 
 
 def navigation() -> list[dict[str, Any]]:
-    """The index's sections with their links."""
+    """Return the site's navigation, which is the index's sections with their links."""
     sections: list[dict[str, Any]] = []
     for section in (ROOT / INDEX).read_text().split("\n## ")[1:]:
         links = re.findall(r"^- \[(.+?)\]\((.+?)\)", section, re.MULTILINE)
@@ -62,4 +62,4 @@ def main(site: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]) if sys.argv[1:] else ROOT / "build/site")
+    main(Path(sys.argv[1]) if len(sys.argv) > 1 else ROOT / "build/site")

@@ -90,11 +90,12 @@ def keys_of_class(path: str) -> Iterator[Key]:
 
 
 def _meaning(name: str, source: str) -> str:
+    """Find a setting's meaning in its class's source: under `Args:`, beside it, or above it."""
     docstring = source.split('"""')[1]
-    found = (
+    match = (
         re.search(rf"^ {{8}}(?:\w+, )*{name}(?:, \w+)*: (.*(?:\n {{12}}.*)*)", docstring, re.M)
         or re.search(rf"^    {name}: .*?  # (.*)", source, re.M)
         or re.search(rf"((?:^    # .*\n)+)    {name}: ", source, re.M)
     )
-    words = found[1].replace("# ", "").split() if found else []
+    words = match[1].replace("# ", "").split() if match else []
     return " ".join(words).replace("None", "null").removesuffix(".")

@@ -35,22 +35,23 @@ def printed(command: str) -> str:
 
 
 def column(name: str, nodes: int) -> dict[str, str]:
-    own = f"--parameters={LLAMAS[name]} launcher.learner.nodes={nodes}"
-    found = json.loads(printed(f"estimate {SETTINGS} {own}"))
-    host = found["learner_memory"] / 1e9
-    pinned = found["pinned_memory"] / 1e9
+    """Return a column of the table of Llama 3's sizes, for one model on so many nodes."""
+    size_settings = f"--parameters={LLAMAS[name]} launcher.learner.nodes={nodes}"
+    estimate = json.loads(printed(f"estimate {SETTINGS} {size_settings}"))
+    host = estimate["learner_memory"] / 1e9
+    pinned = estimate["pinned_memory"] / 1e9
     return {
         "Llama 3": f"{name}, {8 * nodes} GPUs",
         "---": "---",
-        "fragments (H)": f"{found['fragments']} ({found['steady_h']:.0f})",
-        "GPU memory, with NCCL's": f"{found['device_memory'] / 1e9:.1f} GB",
+        "fragments (H)": f"{estimate['fragments']} ({estimate['steady_h']:.0f})",
+        "GPU memory, with NCCL's": f"{estimate['device_memory'] / 1e9:.1f} GB",
         "host memory (pinned)": f"{host:.0f} GB ({pinned:.0f})",
-        "request for the first node": f"{found['learner_job_memory'] / 1e9:.0f} GB",
+        "request for the first node": f"{estimate['learner_job_memory'] / 1e9:.0f} GB",
         "sent in a step, and as much received": (
-            f"{found['learners'][0]['bytes_up_per_step'] / 1e6:.0f} MB"
+            f"{estimate['learners'][0]['bytes_up_per_step'] / 1e6:.0f} MB"
         ),
-        "CPU time in a step": f"{4 * found['learner_cpu_share']:.2f} s",
-        "wait of all ranks, of a step": f"{100 * found['boundary_share']:.1f} %",
+        "CPU time in a step": f"{4 * estimate['learner_cpu_share']:.2f} s",
+        "wait of all ranks, of a step": f"{100 * estimate['boundary_share']:.1f} %",
     }
 
 
@@ -58,7 +59,7 @@ def requirements(name: str, parameters: float, step_s: float) -> dict[str, str]:
     """Return a column of the README's table: what four learners and their syncer need."""
     command = f"estimate --json --parameters={parameters} --step-s={step_s} learners=4"
     command += f" --steps={STEPS}"
-    found = json.loads(printed(command))
+    estimate = json.loads(printed(command))
     plain = json.loads(printed(f"{command} algorithm.merge=average"))
     endless = json.loads(printed(f"{command} --steps=-1"))  # without the first weights' bytes
     site_mbit_s = 8e-6 * endless["learners"][0]["bytes_up_per_step"] / step_s
@@ -69,11 +70,11 @@ def requirements(name: str, parameters: float, step_s: float) -> dict[str, str]:
         "a site's bandwidth, each way": f"{site_mbit_s:,.0f} Mbit/s",
         "the syncer's bandwidth, each way": f"{endless['syncer_mbit_s']:,.0f} Mbit/s",
         "the syncer's CPU cores": str(plain["syncer_job_cores"]),
-        "the same, to whiten AdamW's updates": str(found["syncer_job_cores"]),
-        "the syncer's memory, with room for peaks": gigabytes(found["syncer_job_memory"]),
-        f"the syncer's disk, for {STEPS:,} steps": gigabytes(found["syncer_job_disk"]),
-        "extra memory on a learner's first GPU": gigabytes(found["device_memory"]),
-        "host memory of a learner's rank 0": gigabytes(found["learner_memory"]),
+        "the same, to whiten AdamW's updates": str(estimate["syncer_job_cores"]),
+        "the syncer's memory, with room for peaks": gigabytes(estimate["syncer_job_memory"]),
+        f"the syncer's disk, for {STEPS:,} steps": gigabytes(estimate["syncer_job_disk"]),
+        "extra memory on a learner's first GPU": gigabytes(estimate["device_memory"]),
+        "host memory of a learner's rank 0": gigabytes(estimate["learner_memory"]),
     }
 
 
@@ -96,7 +97,7 @@ def renewed(page: str) -> str:
     if "| trained parameters |" in page:
         page = with_table(page, [requirements(*size) for size in SIZES])
     example = r"^(\$ dd-lightning (.+?)\n).*?(?=^```)"
-    return re.sub(example, lambda found: found[1] + printed(found[2]), page, flags=re.M | re.S)
+    return re.sub(example, lambda match: match[1] + printed(match[2]), page, flags=re.M | re.S)
 
 
 if __name__ == "__main__":

@@ -17,14 +17,14 @@ LOWER_BOUND = re.compile(r"([\w.-]+)(?:\[.*\])?>=([\d.]*\d)")  # without the `a0
 def lowest_versions() -> dict[str, str]:
     project = tomllib.loads(PYPROJECT.read_text())["project"]
     extras = project["optional-dependencies"]
-    requirements = [*project["dependencies"], *(each for name in EXTRAS for each in extras[name])]
+    requirements = [*project["dependencies"], *(entry for name in EXTRAS for entry in extras[name])]
     versions = {}
     for requirement in requirements:
-        found = LOWER_BOUND.match(requirement)
-        if found is None:
+        match = LOWER_BOUND.match(requirement)
+        if match is None:
             raise SystemExit(f"{requirement} in {PYPROJECT.name} has no lower bound; give it one.")
-        if found[1] not in LEFT_OUT:
-            versions[found[1]] = found[2]
+        if match[1] not in LEFT_OUT:
+            versions[match[1]] = match[2]
     return versions
 
 

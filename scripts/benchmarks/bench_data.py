@@ -69,8 +69,8 @@ class Model:
 
 def documents() -> list[str]:
     """About 1 MB of English."""
-    found = TextData(max_bytes=10**6).documents()
-    text = "\n".join(document.text.decode() for document in found)
+    corpus = TextData(max_bytes=10**6).documents()
+    text = "\n".join(document.text.decode() for document in corpus)
     return [text[at : at + DOCUMENT_BYTES] for at in range(0, len(text), DOCUMENT_BYTES)]
 
 
@@ -92,10 +92,10 @@ def write_text(path: Path, texts: list[str], megabytes: int) -> Path:
 
 def jpegs(count: int, size: tuple[int, int] = (256, 256), kinds: int = 50) -> Iterator[bytes]:
     """Blurred noise, about 0.2 bytes a pixel as in photos. No two have the same bytes."""
-    draw = np.random.default_rng(0)
+    rng = np.random.default_rng(0)
     images = []
     for _ in range(kinds):
-        noise = draw.integers(0, 256, (size[1] // 8, size[0] // 8, 3), dtype=np.uint8)
+        noise = rng.integers(0, 256, (size[1] // 8, size[0] // 8, 3), dtype=np.uint8)
         encoded = io.BytesIO()
         Image.fromarray(noise).resize(size).save(encoded, "JPEG", quality=80)
         images.append(encoded.getvalue())
@@ -115,8 +115,9 @@ def write_image_parquet(folder: Path, images: Iterator[bytes], group: int = 100)
     """Files of eight row groups, with the columns that `datasets` gives an image."""
     folder.mkdir()
     rows = ({"image": {"bytes": image, "path": ""}, "caption": "a"} for image in images)
-    for number, some in enumerate(iter(lambda: list(itertools.islice(rows, 8 * group)), [])):
-        pq.write_table(pa.Table.from_pylist(some), folder / f"{number:05}.parquet", group)
+    files = iter(lambda: list(itertools.islice(rows, 8 * group)), [])  # until no rows are left
+    for number, file_rows in enumerate(files):
+        pq.write_table(pa.Table.from_pylist(file_rows), folder / f"{number:05}.parquet", group)
     return folder
 
 
@@ -130,15 +131,17 @@ def served(folder: Path) -> Iterator[tuple[str, list[int]]]:
             path = folder / self.path[1:]
             size = path.stat().st_size
             first, last = self.headers.get("Range", "bytes=0-")[6:].split("-")
-            own = range(size)[int(first) : int(last or size) + 1]
-            count = len(own) if self.command == "GET" else 0
+            byte_range = range(size)[int(first) : int(last or size) + 1]
+            count = len(byte_range) if self.command == "GET" else 0
             asked.append(count)
             self.send_response(206)
-            self.send_header("Content-Range", f"bytes {own.start}-{own.stop - 1}/{size}")
-            self.send_header("Content-Length", str(len(own)))
+            self.send_header(
+                "Content-Range", f"bytes {byte_range.start}-{byte_range.stop - 1}/{size}"
+            )
+            self.send_header("Content-Length", str(len(byte_range)))
             self.end_headers()
             with path.open("rb") as file, suppress(ConnectionError):
-                self.wfile.write(os.pread(file.fileno(), count, own.start))
+                self.wfile.write(os.pread(file.fileno(), count, byte_range.start))
 
         do_HEAD = do_GET
 
@@ -238,8 +241,8 @@ def compare_starts(
             [pool.apply(start, (source, tokenizer, more)) for source in sources]
             for _ in range(count)
         ]
-    for source, found in zip(sources, zip(*turns, strict=True), strict=True):
-        seconds, cpu, memory = zip(*found, strict=True)
+    for source, measurements in zip(sources, zip(*turns, strict=True), strict=True):
+        seconds, cpu, memory = zip(*measurements, strict=True)
         print(
             f"{Path(source).name}: first batch after {statistics.median(seconds):.2f} s, "
             f"{statistics.median(cpu):.2f} CPU s ({min(cpu):.2f} to {max(cpu):.2f}); "
@@ -264,8 +267,8 @@ def compare(name: str, ours: Iterator[int], peer: Iterator[int], options: Any) -
     """Print the ratio of our rate to the peer's."""
     rates([ours, peer], options.seconds)  # fills buffers and the tokenizer's cache
     rounds = [rates([ours, peer], options.seconds) for _ in range(5)]
-    mine, theirs = (statistics.mean(found) for found in zip(*rounds, strict=True))
-    ratios = [ours / other for ours, other in rounds]
+    mine, theirs = (statistics.mean(of_loader) for of_loader in zip(*rounds, strict=True))
+    ratios = [our_rate / peer_rate for our_rate, peer_rate in rounds]
     print(
         f"{name}: {mine:,.0f} a CPU second, the peer {theirs:,.0f}: {mine / theirs:.2f} "
         f"({min(ratios):.2f} to {max(ratios):.2f} in five rounds)"

@@ -23,19 +23,19 @@ LENGTH = 512
 
 
 def peak_bytes(device: torch.device) -> int:
-    """The peak since the last call."""
+    """Return the peak memory since the last call."""
     if device.type == "cuda":
         torch.cuda.synchronize()
         peak = torch.cuda.max_memory_allocated()
         torch.cuda.reset_peak_memory_stats()
         return peak
     peak = 1024 * int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
-    Path("/proc/self/clear_refs").write_text("5")
+    Path("/proc/self/clear_refs").write_text("5")  # Linux then resets the peak
     return peak
 
 
 def measure(module: CausalLMModule, loss: Callable[[], Tensor]) -> tuple[int, float, Tensor]:
-    """The bytes, the seconds and the gradient of one pass."""
+    """Return the added bytes, the seconds and the gradient of a forward and backward pass."""
     device = module.device
     clock = time.process_time if device.type == "cpu" else time.perf_counter
     peak_bytes(device)
@@ -65,15 +65,17 @@ def main() -> None:
     ids = torch.randint(module.vocab_size, (arguments.tokens // LENGTH, LENGTH)).to(module.device)
     measure(module, lambda: module.loss({"input_ids": ids[:1, :8]}))  # warms up
     for _ in range(arguments.pairs):
-        plain = measure(module, lambda: module(input_ids=ids, labels=ids, use_cache=False).loss)
-        chunked = measure(module, lambda: module.loss({"input_ids": ids}))
-        found = {
-            "plain_gb": plain[0] / 1e9,
-            "memory": chunked[0] / plain[0],
-            "speed": plain[1] / chunked[1],
-            "gradient_error": float((chunked[2] - plain[2]).norm() / plain[2].norm()),
+        plain_bytes, plain_s, plain_gradient = measure(
+            module, lambda: module(input_ids=ids, labels=ids, use_cache=False).loss
+        )
+        our_bytes, our_s, our_gradient = measure(module, lambda: module.loss({"input_ids": ids}))
+        figures = {
+            "plain_gb": plain_bytes / 1e9,
+            "memory": our_bytes / plain_bytes,
+            "speed": plain_s / our_s,
+            "gradient_error": float((our_gradient - plain_gradient).norm() / plain_gradient.norm()),
         }
-        print(json.dumps(found), flush=True)
+        print(json.dumps(figures), flush=True)
 
 
 if __name__ == "__main__":

@@ -73,10 +73,10 @@ def measure(options: argparse.Namespace, dtype: torch.dtype, threads: int) -> di
     model = nn.ParameterList(torch.rand(rows, COLUMNS).to(dtype) for _ in range(TENSORS))
     weights = {name: parameter.detach() for name, parameter in model.named_parameters()}
     with mock.patch.object(values, "accelerator_of", StandIn):
-        own = values.ModelValues(model)
-    own.place([list(weights)])
-    codec = PayloadCodec(own.infos, [list(weights)], options.codec)
-    codec.threads = own.staging.threads = threads
+        model_values = values.ModelValues(model)
+    model_values.place([list(weights)])
+    codec = PayloadCodec(model_values.infos, [list(weights)], options.codec)
+    codec.threads = model_values.staging.threads = threads
     held = encode_values(weights)
     change, _ = codec.change(
         held, {name: 0.99 * weight.float() for name, weight in weights.items()}
@@ -99,24 +99,26 @@ def measure(options: argparse.Namespace, dtype: torch.dtype, threads: int) -> di
     owed = None
     for _ in range(WARM_ROUNDS + options.rounds):
         with device:  # in bfloat16, the global weights come back as the device has rounded them
-            anchor = codec.tensors(held) if dtype == torch.float32 else own.kept(weights)
+            anchor = codec.tensors(held) if dtype == torch.float32 else model_values.kept(weights)
             for tensor in on_device.tensors.values():
                 tensor.mul_(1.01)
-            upload = Contribution(header, own.read(0), anchor, owed=owed)
+            upload = Contribution(header, model_values.read(0), anchor, owed=owed)
         with timed("up"):
-            own.staging.go_on()
+            model_values.staging.go_on()
             sent = codec.encode(upload).payload
         with timed("down"):
             if codec.makes_up:  # otherwise the weights come as they are
                 held = codec.changed(0, held, change.payload, change.data)
-            own.staging.add(codec.tensors(held))
+            model_values.staging.add(codec.tensors(held))
         owed = upload.left_out
         del upload, anchor
         with timed("copy"):
             copy.copy_(torch.frombuffer(held.data, dtype=torch.uint8))
-    found: dict[str, Any] = {name: median(its[WARM_ROUNDS:]) for name, its in seconds.items()}
-    found |= {clock: sum(found[f"{part} {clock}"] for part in PARTS) for clock in ("cpu", "wall")}
-    return found | {"checksums": [sent.digest, held.payload.digest]}
+    figures: dict[str, Any] = {name: median(times[WARM_ROUNDS:]) for name, times in seconds.items()}
+    figures |= {
+        clock: sum(figures[f"{part} {clock}"] for part in PARTS) for clock in ("cpu", "wall")
+    }
+    return figures | {"checksums": [sent.digest, held.payload.digest]}
 
 
 def of_checkout(checkout: Path, dtype: str) -> Any:
@@ -141,19 +143,22 @@ def main() -> None:
         print(json.dumps(measure(options, getattr(torch, options.only), 1)))
         return
     for dtype in ("float32", "bfloat16"):
-        other = options.against and of_checkout(options.against, dtype)
+        other_version = options.against and of_checkout(options.against, dtype)
         single, two = (measure(options, getattr(torch, dtype), threads) for threads in (1, 2))
-        if any(its["checksums"] != single["checksums"] for its in (two, other or single)):
+        if any(
+            result["checksums"] != single["checksums"] for result in (two, other_version or single)
+        ):
             raise SystemExit(f"{dtype}: the bytes differ")
         print(
             f"{dtype}: {single['up cpu']:.3f} CPU s up and {single['down cpu']:.3f} down, as much "
             f"as {single['cpu'] / single['copy cpu']:.1f} copies of the float32 fragment; "
             f"{single['wall'] / two['wall']:.2f} times as fast on two threads"
         )
-        if other:
+        if other_version:
             print(
-                f"  {single['cpu'] / other['cpu']:.2f} of the CPU time of the other version, which "
-                f"takes {other['cpu'] / other['copy cpu']:.1f} copies; the bytes are the same"
+                f"  {single['cpu'] / other_version['cpu']:.2f} of the CPU time of the other "
+                f"version, which takes {other_version['cpu'] / other_version['copy cpu']:.1f} "
+                "copies; the bytes are the same"
             )
 
 

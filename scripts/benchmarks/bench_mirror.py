@@ -39,7 +39,7 @@ def merge_until(side: SyncerSide, is_over: Callable[[], bool]) -> tuple[float, i
     most_bytes = 0
     while not merges or not is_over():
         side.merge()
-        merges = merges + 1
+        merges += 1
         most_bytes = max(most_bytes, psutil.Process().memory_info().rss)
     return merges / (time.perf_counter() - began), most_bytes
 

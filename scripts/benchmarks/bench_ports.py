@@ -53,8 +53,9 @@ def upload(learner: LearnerChannel, receiver: Receiver, data: bytes) -> tuple[fl
     cpu_s = time.process_time()
     learner.send(Progress(generation=1, step=1, odometer=1))
     while receiver.arrived <= PAYLOADS:
-        if receiver.arrived and sent < PAYLOADS and learner.can_upload():
-            sent += learner.send(chunk, data)
+        may_send = receiver.arrived and sent < PAYLOADS and learner.can_upload()
+        if may_send and learner.send(chunk, data):
+            sent += 1
         if (events := learner.poll(0.005)) or time.monotonic() > began_s + WAIT_S:
             raise SystemExit(f"the upload has not ended: {events}")
     return time.monotonic() - began_s, time.process_time() - cpu_s
@@ -82,13 +83,14 @@ def main() -> None:
         ports = [channel.port, transport.parse_address(store.address).port]
         taken: dict[int, list[tuple[float, float]]] = {port: [] for port in ports}
         for turn in range(options.turns):
-            for port in ports[:: (-1) ** turn]:
+            order = ports if turn % 2 == 0 else ports[::-1]  # so that drift favours neither
+            for port in order:
                 learner = LearnerChannel(Rendezvous(HOST, port), most_bytes=len(data), keys=keys)
                 with contextlib.closing(learner):
                     taken[port].append(upload(learner, receiver, data))
     direct, relayed = taken.values()
     for index, name in enumerate(("a second", "a CPU second")):
-        ratios = [first[index] / other[index] for first, other in zip(direct, relayed, strict=True)]
+        ratios = [plain[index] / relay[index] for plain, relay in zip(direct, relayed, strict=True)]
         mbit = 8e-6 * PAYLOADS * len(data) / statistics.median(figures[index] for figures in direct)
         print(
             f"direct: {mbit:,.0f} Mbit {name}; one port: {statistics.median(ratios):.2f} of that "

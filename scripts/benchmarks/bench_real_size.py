@@ -37,6 +37,7 @@ Events = Mapping[str, list[Mapping[str, Any]]]  # the tape's rows by their kind
 
 def command_of(given: argparse.Namespace) -> list[str]:
     """Return the `dd-lightning run` command; it sets the network and the fault, and no more."""
+    # GPT-2 has 50,257 tokens and 1,024 positions, and 12 width^2 weights in each block.
     parameters = (50257 + 1024) * given.width + 12 * given.depth * given.width**2
     needed_mbit_s = parameters * BITS_A_WEIGHT / (SYNC_EVERY * given.step_s) / 1e6
     thin = f"rtt_ms: 40, up_mbit_s: {given.uplink * needed_mbit_s:.3f}, down_mbit_s: 300"
@@ -75,8 +76,9 @@ def play(given: argparse.Namespace) -> None:
 def events_of(run: Path) -> Events:
     """Return the tape so far."""
     events: Events = defaultdict(list)
-    for row in read_tape(run / TAPE) if (run / TAPE).exists() else ():
-        events[row["event"]].append(row)
+    if (run / TAPE).exists():
+        for row in read_tape(run / TAPE):
+            events[row["event"]].append(row)
     return events
 
 
@@ -101,15 +103,15 @@ def lives(events: Events) -> dict[str, Any]:
         for learner in merge["contributors"]:
             generation = sent[merge["epoch"], merge["round"], learner]["generation"]
             merged[learner, generation].append(round(merge["t_s"]))
-    found = {}
+    figures = {}
     for join in events["join"]:
         times = merged[join["learner"], join["generation"]]
-        found[f"learner {join['learner']}, generation {join['generation']}"] = {
+        figures[f"learner {join['learner']}, generation {join['generation']}"] = {
             "joined_s": round(join["t_s"]),
             "first_and_last_merge_s": times[:1] + times[-1:],
             "merges": len(times),
         }
-    return found
+    return figures
 
 
 def rollback_figures(run: Path, events: Events) -> dict[str, float]:
@@ -143,25 +145,25 @@ def main() -> int:
     add("--depth", type=int, default=12)
     add("--uplink", type=float, default=1 / 3, help="of learner 1, as a share of what it needs")
     add("--fault", choices=("kill", "rollback", "none"), default="kill")
-    given = parser.parse_args()
-    if not (given.run / TAPE).exists():
-        play(given)
-    if not (given.run / SUMMARY).exists():
+    arguments = parser.parse_args()
+    if not (arguments.run / TAPE).exists():
+        play(arguments)
+    if not (arguments.run / SUMMARY).exists():
         return 1  # the launcher has said why
-    events = events_of(given.run)
-    summary = json.loads((given.run / SUMMARY).read_text())
+    events = events_of(arguments.run)
+    summary = json.loads((arguments.run / SUMMARY).read_text())
     figures = {
         "status": summary["status"],
         "seconds": round(events["run_end"][-1]["t_s"]),
         "merges_by_rule": Counter(row.get("rule") for row in events["merge"]),
-        **disk_figures(given.run, events),
+        **disk_figures(arguments.run, events),
         **lives(events),
         "share_of_tokens_merged": {
             name: round(learner["tokens_merged"] / max(1, learner["tokens"]), 3)
             for name, learner in summary["per_learner"].items()
         },
         "links": [[row[key] for key in LINK] for row in events["link"]],
-        **(rollback_figures(given.run, events) if events["rollback"] else {}),
+        **(rollback_figures(arguments.run, events) if events["rollback"] else {}),
     }
     for name, value in figures.items():
         print(f"{name}: {json.dumps(value)}")

@@ -96,17 +96,17 @@ class Trial(contextlib.ExitStack):
     def _watch(self, syncer: subprocess.Popen[bytes]) -> None:
         status = Path(f"/proc/{syncer.pid}/status")
         with contextlib.suppress(OSError):
-            while found := re.search(r"RssAnon:\s+(\d+)", status.read_text()):
-                held = 1024 * int(found[1])
+            while match := re.search(r"RssAnon:\s+(\d+)", status.read_text()):
+                held = 1024 * int(match[1])
                 self.peak_bytes = max(self.peak_bytes, held)
                 if held > self._limit_bytes:
                     syncer.kill()
                 time.sleep(POLL_S)
 
     def start_learner(self, name: str) -> None:
-        given = self._given
+        arguments = self._given
         key = str(self.folder / "keys" / f"learner-{name}.key")
-        words = (LEARNER, given.width, given.depth, 10**6, given.step_s)
+        words = (LEARNER, arguments.width, arguments.depth, 10**6, arguments.step_s)
         self._start(*words, DD_SYNCER=self._address, DD_LEARNER=name, DD_KEY=key)
 
     def rows(self, event: str) -> list[dict[str, Any]]:
@@ -190,22 +190,22 @@ def main() -> int:
     parser.add_argument("--width", type=int, default=1024)
     parser.add_argument("--depth", type=int, default=19)
     parser.add_argument("--step-s", type=float, default=2.0)
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     usual = ["learners=2", "algorithm.min_learners=1", "algorithm.merge=average"]
     usual += [f"algorithm.{name}={FRAGMENTS}" for name in ("fragments", "sync_every")]
-    given.settings = [*usual, "checkpoint_every_s=60", *given.settings]
-    parameters = (VOCABULARY + LENGTH) * given.width + 12 * given.depth * given.width**2
-    request = request_for(config_of(given.settings), parameters, step_s=given.step_s)
+    arguments.settings = [*usual, "checkpoint_every_s=60", *arguments.settings]
+    parameters = (VOCABULARY + LENGTH) * arguments.width + 12 * arguments.depth * arguments.width**2
+    request = request_for(config_of(arguments.settings), parameters, step_s=arguments.step_s)
     memory = round(request.memory_bytes - LAUNCHER_BYTES)  # no launcher runs beside this syncer
     print(
         f"{parameters / 1e6:.0f}M parameters ask for {memory / 1e9:.2f} GB, {request.cores} cores"
     )
     with (
         tempfile.TemporaryDirectory() as name,
-        Trial(Path(name), given, given.limit * memory) as trial,
+        Trial(Path(name), arguments, arguments.limit * memory) as trial,
     ):
         try:
-            play(trial, memory, request.cores, given.step_s)
+            play(trial, memory, request.cores, arguments.step_s)
         except ChildProcessError as error:
             print(f"{error}, at {trial.peak_bytes / memory:.2f} of its request")
             return 1

@@ -63,8 +63,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--samples", type=int, default=10_000_000)
     parser.add_argument("--batch-size", type=int, default=32)
-    given = parser.parse_args()
-    for name, make in loaders(given.samples, given.batch_size).items():
+    arguments = parser.parse_args()
+    for name, make in loaders(arguments.samples, arguments.batch_size).items():
         skipped = 9 * len(make()) // 10
         ratios = []
         for _ in range(REPEATS):

@@ -34,7 +34,7 @@ MOST_S = 3600
 
 
 def samples(arguments: argparse.Namespace) -> list[list[int]]:
-    """Different pieces of the text; the first `HELD_OUT` are not trained on."""
+    """Return distinct pieces of the text as token ids. The first `HELD_OUT` are not trained on."""
     paragraphs = dict.fromkeys(
         " ".join(paragraph.split()) for text in topics.values() for paragraph in text.split("\n\n")
     )
@@ -115,11 +115,11 @@ def compare(arguments: argparse.Namespace, folder: Path) -> None:
         )
     print(f"before: held-out loss {held_out_loss(arguments, None):.4f}")
     for role in ("ddp", "learners"):
-        each = [json.loads(file.read_text()) for file in folder.glob(f"{role}-*.json")]
-        seen = [tuple(row) for batches in each for batch in batches for row in batch]
+        by_process = [json.loads(file.read_text()) for file in folder.glob(f"{role}-*.json")]
+        seen = [tuple(row) for batches in by_process for batch in batches for row in batch]
         print(
             f"{role}: held-out loss {held_out_loss(arguments, folder / role):.4f}, steps "
-            f"{list(map(len, each))}, {len(seen)} samples, {len(set(seen))} different"
+            f"{list(map(len, by_process))}, {len(seen)} samples, {len(set(seen))} different"
         )
 
 

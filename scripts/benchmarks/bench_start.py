@@ -1,4 +1,4 @@
-"""The way to a script's first step under `dd-lightning run`, beside plain Python.
+"""The time to a script's first step under `dd-lightning run`, beside plain Python.
 
     python scripts/benchmarks/bench_start.py [--turns 3]
 

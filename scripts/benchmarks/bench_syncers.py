@@ -126,8 +126,9 @@ class Learner:
             self.model.fragments = message.fragments
             self.core = LearnerCore(self.model, FRAGMENTS, self.link.config.algorithm, deltas=True)
             self.core.attach(message)
-            for fragment in range(FRAGMENTS * message.send_initial):
-                self.link.contribute(msg.Contribution(msg.Initial(0, fragment), {}))
+            if message.send_initial:
+                for fragment in range(FRAGMENTS):
+                    self.link.contribute(msg.Contribution(msg.Initial(0, fragment), {}))
         elif self.core is None:
             return
         elif isinstance(message, msg.Fragment):

@@ -80,11 +80,11 @@ def fabric(
     from lightning.fabric import Fabric
 
     strategy: Any = dd_lightning.FabricStrategy(syncer, 0) if syncer else "auto"
-    made = Fabric(accelerator="cpu", devices=1, strategy=strategy)
-    model, optimizer = made.setup(model, _optimizer(model))
-    loader: Any = made.setup_dataloaders(DataLoader(_samples(steps * size), size))
+    fabric_run = Fabric(accelerator="cpu", devices=1, strategy=strategy)
+    model, optimizer = fabric_run.setup(model, _optimizer(model))
+    loader: Any = fabric_run.setup_dataloaders(DataLoader(_samples(steps * size), size))
     for batch in loader:
-        made.backward(model(**batch)["loss"])
+        fabric_run.backward(model(**batch)["loss"])
         optimizer.step()
         optimizer.zero_grad()
         stepped()

@@ -56,15 +56,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     for name, kind in {"width": int, "depth": int, "steps": int, "step_s": float}.items():
         parser.add_argument(name, type=kind)
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     torch.manual_seed(0)
-    model = gpt2(given.width, given.depth)
+    model = gpt2(arguments.width, arguments.depth)
     optimizer = NoisyAdamW(model.parameters(), lr=1e-4)
-    with dd_lightning.Learner(model, optimizer, max_steps=given.steps) as learner:
+    with dd_lightning.Learner(model, optimizer, max_steps=arguments.steps) as learner:
         while not learner.done:
             began_s = time.monotonic()
             optimizer.step()
-            time.sleep(max(0.0, began_s + given.step_s - time.monotonic()))
+            time.sleep(max(0.0, began_s + arguments.step_s - time.monotonic()))
             learner.step(tokens=LENGTH)
 
 

@@ -103,7 +103,7 @@ def _resumed(process: BaseProcess) -> BaseProcess:
 
 
 def _stops(process: BaseProcess) -> bool:
-    """Wait for the end of its turn; False where its loop has ended."""
+    """Wait until a process has stopped itself after a turn. Return False if its loop has ended."""
     assert process.pid is not None
     change = os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
     if change is not None and change.si_code == os.CLD_STOPPED:

@@ -125,8 +125,9 @@ class Machine:
     def deliver(self, message: msg.Message) -> None:
         if isinstance(message, msg.Welcome):
             self.core.attach(message)
-            for fragment in range(self.core.num_fragments * message.send_initial):
-                self.link.contribute(msg.Contribution(msg.Initial(0, fragment), {}))
+            if message.send_initial:
+                for fragment in range(self.core.num_fragments):
+                    self.link.contribute(msg.Contribution(msg.Initial(0, fragment), {}))
         elif isinstance(message, msg.Fragment):
             self.core.on_fragment(message, {})
             if not self.core.loaded:
