@@ -189,6 +189,7 @@ def _call(call: dict[str, Any]) -> dict[str, Any]:
 
 
 def _turns(cell: Any) -> list[Any]:
+    """Return a cell as a list of turns, in whichever way a table has stored it. Raises Unfit."""
     cell = _from_json(cell)
     if isinstance(cell, Mapping) and all(isinstance(column, list) for column in cell.values()):
         # `datasets` stores a Sequence of objects as an object of lists
@@ -244,6 +245,7 @@ def _parts(content: Any) -> list[dict[str, Any]]:
 
 
 def _split_at_marks(parts: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Yield the parts, with an image part in place of each `<image>` mark in a text."""
     for part in parts:
         for index, text in enumerate(_MARK.split(part.get("text", "<image>"))):
             if index:

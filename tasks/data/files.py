@@ -287,6 +287,7 @@ def _root(pattern: str) -> str:
 
 
 def _on_disk(path: str, setting: str) -> Iterator[File]:
+    """List a local file, folder or glob."""
     if not os.path.exists(path) and os.path.isfile(f"{path}.idx"):  # Megatron's prefix
         path += ".bin"
     if os.path.isfile(path):
@@ -374,6 +375,7 @@ def _on_server(url: str) -> Iterator[File]:
 
 
 def _index(folder: str, depth: int) -> Iterator[str]:
+    """Yield the URLs of the files below a folder of a server, at most `depth` folders down."""
     for url in fetch.retried(folder, lambda: web.links(folder, fetch.STALL_TIMEOUT_S)):
         if not url.endswith("/"):
             yield url

@@ -71,6 +71,7 @@ def dataset_files(
 def _list(
     path: str, subsets: Sequence[str], split: str | None, revision: str | None, setting: str
 ) -> Listing:
+    """Ask `datasets` for the files of each subset, and sort them by their splits' roles."""
     listing: Listing = {TRAIN: [], VALIDATION: [], TEST: []}
     where = f"{setting} names the data set {path!r}"
     path = os.path.expanduser(path)

@@ -78,8 +78,7 @@ class Part(NamedTuple):
         )
 
     def of(self, length: int) -> range:
-        """Return this part's consecutive indices among `length` items, for formats that can
-        seek."""
+        """Return this part's range of indices among `length` items, for formats that can seek."""
         return range(int(self.start * length), int(self.end * length))
 
     def owns(self) -> Callable[[int], bool]:

@@ -1,4 +1,7 @@
-"""The choice of an attention kernel for the models of transformers."""
+"""Chooses a transformers model's attention kernel, such as SDPA or FlashAttention.
+
+It also makes the inputs with which each kernel keeps packed documents apart.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Conversations as token ids and labels, by a chat template. Only the answers have labels."""
+"""Tokenizes conversations with a chat template, for instruction tuning with a loss mask.
+
+Only the assistant's answers get labels. Templates differ in much, so their habits are found by
+rendering small made-up conversations (`_probe`).
+"""
 
 from __future__ import annotations
 

@@ -287,6 +287,7 @@ class CLIPModule(PretrainingModule):
         return {"weight_decay": 0.0} if is_exempt else {}
 
     def _contrast(self, output: Mapping[str, Tensor], rank: int, ranks: int) -> Tensor:
+        """Return the contrastive loss of this rank's pairs against the pairs of all `ranks`."""
         from open_clip.loss import ClipLoss, SigLipLoss
 
         if self._loss == "siglip":

@@ -170,6 +170,7 @@ class Feed:
         return most
 
     def _move(self, position: Position) -> None:
+        """Go on reading at `position`."""
         self.close()
         self._position = position
         self._good_at = None

@@ -1,4 +1,8 @@
-"""Holds out slices of the training files for validation, if the data has no validation set."""
+"""Holds out slices of the training files for validation, if the data has no validation set.
+
+Which rows are held out follows from their place in a file, and from nothing random. So all learners
+skip the same rows in training, and read just those for validation.
+"""
 
 from __future__ import annotations
 
@@ -59,10 +63,9 @@ class Slice(NamedTuple):
                 if self.is_kept:
                     return
                 yield record
-            elif (
-                isinstance(record.value, BadSample)
-                or (record.number in held_numbers) == self.is_kept
-            ):
+                continue
+            is_held_out = record.number in held_numbers
+            if isinstance(record.value, BadSample) or is_held_out == self.is_kept:
                 yield record
 
 
@@ -82,8 +85,7 @@ class HeldOut:
 
     @classmethod
     def of(cls, files: Sequence[File]) -> HeldOut:
-        """Choose files from all over the sorted listing, so that every large folder gives a
-        slice."""
+        """Choose files from all over the sorted listing, so that each large folder has a slice."""
         chosen = spread(sorted(files, key=lambda file: file.name), MAX_FILES)
         density = min(Fraction(1, 4), SHARE * len(files) / len(chosen))
         return cls(frozenset(file.url for file in chosen), density)

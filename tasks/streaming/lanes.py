@@ -1,4 +1,8 @@
-"""Defines lanes: sequences of chunks of an open file, several of which a reader interleaves."""
+"""Reads one open file as a *lane*: a sequence of its chunks, with a cursor to resume from.
+
+`stream.py` interleaves several lanes, so that a batch mixes distant places of the data even if the
+files are sorted.
+"""
 
 from __future__ import annotations
 

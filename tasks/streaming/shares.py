@@ -1,4 +1,8 @@
-"""How the files of a source are divided among readers that never talk to each other."""
+"""Shards a source's files among readers that never talk to each other.
+
+The files lie end to end on the interval [0, 1), and each reader takes a `Part` of that interval. A
+part may begin and end inside a file, so a single large file can feed many readers.
+"""
 
 from __future__ import annotations
 
@@ -178,10 +182,11 @@ class Source:
         steps = max(self.layers, chunks)
 
         def in_file(place: Fraction) -> Fraction:
+            """Map a place on the source's interval to a place in this file."""
             layer, rest = divmod(place * layers, 1)
             within = (rest * int(self.borders[-1]) - start) / (end - start)
             within = min(max(within, Fraction(0)), Fraction(1))
-            # rounded up in some files and down in others
+            # The layer's bounds in whole chunks, rounded up in some files and down in others.
             low, high = ((at * steps + number % layers) // layers for at in (layer, layer + 1))
             return Fraction(low + within * (high - low)) / steps
 
@@ -192,8 +197,7 @@ class Source:
 
 
 def _survey(file: File, opener: Opener) -> tuple[bool, int]:
-    """Return whether a file has many samples, and the size of its smallest piece (0 in a
-    stream)."""
+    """Return whether a file has many samples, and its smallest piece's size (0 in a stream)."""
     size = file.size or 0
     with open_chunks(opener, file) as chunks:
         if chunks.access == "group":

@@ -1,4 +1,7 @@
-"""Which files are trained on and which validate: from the settings to `Source`s."""
+"""Turns `task.data.train` and `task.data.validation` into the `Source`s that are streamed.
+
+It lists the files, tells training files from validation files, and keeps the two apart.
+"""
 
 from __future__ import annotations
 

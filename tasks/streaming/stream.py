@@ -186,6 +186,7 @@ class RecordStream:
         return self.progress_before(at.epoch, at.file)
 
     def _first_file(self, group: Any) -> Any:
+        """Return the index at which a group of files begins; `group` may be an array of groups."""
         return group * len(self.files) // self._groups
 
     def _stored(self, start: Position, wanted: float = 0.0) -> Generator[Item, None, None]:

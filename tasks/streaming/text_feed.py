@@ -1,4 +1,8 @@
-"""Packs documents and conversations into sequences of tokens."""
+"""Packs documents and conversations into token sequences of one length, for `streaming/text.py`.
+
+A very long document would fill many batches in a row. So its *middle* is set aside, and supplies
+one sequence in every `TURNS` while other documents are packed in between.
+"""
 
 from __future__ import annotations
 
@@ -162,6 +166,7 @@ class TextFeed(Feed):
         self._offset = 0
 
     def _from_middle(self, turn: int) -> np.ndarray:
+        """Take the next sequence from the long document that has this turn."""
         middle = self._middles[turn]
         middle.start += self._length
         if middle.start == middle.end:
@@ -269,6 +274,7 @@ class TextFeed(Feed):
         return bool(items)
 
     def _encoded(self, items: list[Item]) -> list[_Document]:
+        """Load and tokenize records. A bad one becomes a document without ids, with its error."""
         loaded = [attempt(item.record.load) for item in items]
         plain = (
             content.content

@@ -1,4 +1,7 @@
-"""Draws a validation set from all over its files, of which few are open at a time."""
+"""Draws a fixed validation set from all over its files, with few of them open at a time.
+
+A source's shards are grouped into *bunches*, and each bunch gives a share of the samples.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Where the sites of a plan are, which links join them, and what is only assumed about those."""
+"""Builds the network between the sites of a plan, for `dd-lightning estimate`.
+
+A *place* is a region of the network's profile, or else a single site with a line of its own. Every
+assumption about a link is also returned as a sentence for the user.
+"""
 
 from __future__ import annotations
 

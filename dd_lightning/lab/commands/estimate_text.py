@@ -139,6 +139,7 @@ def _about_misfit(row: SitePlan) -> str:
 
 
 def _cost(outcome: Outcome) -> str:
+    """Describe an outcome's duration and bill, and say if its merges are rare."""
     bill = f", bill {outcome.bill:,.0f}" if outcome.bill > 0 else ""
     is_sparse = outcome.stretch > SPARSE_FACTOR
     rare = f", with merges {outcome.stretch:,.1f} times as rare" if is_sparse else ""

@@ -1,4 +1,8 @@
-"""Which setting of a study is best under each condition, and what happened differently with it."""
+"""Ranks the settings of a study (a sweep), and says in words which is best and why.
+
+A *condition* is a swept circumstance, such as the network, and each has a `Contest` of its own. A
+*group* holds the runs that differ only in their seed.
+"""
 
 from __future__ import annotations
 
@@ -162,6 +166,7 @@ def _is_stretched(group: Group) -> bool:
 
 
 def _range(groups: Sequence[Group], name: str) -> str:
+    """Return the lowest and highest mean of a measure, as `24 to 48`, or one number if equal."""
     measure = measure_of(name)
     means = sorted(
         spread.mean * measure.scale for group in groups if (spread := group.measures[name])

@@ -1,4 +1,7 @@
-"""A study in words: its question, its answer, and what makes its comparison less than fair."""
+"""Writes the text of a study's report: its question, its answer, and notes on its fairness.
+
+Each note comes from one generator in `study_notes`, which yields nothing if all is well.
+"""
 
 from __future__ import annotations
 
@@ -237,6 +240,7 @@ def _unequal_validation(study: Study) -> Iterator[str]:
 
 
 def _moved(study: Study) -> Iterator[str]:
+    """Name the settings that were not swept, and yet differ between the rows."""
     by_cause: dict[str, list[str]] = {}
     for name, causes in study.moved.items():
         values = (str(group.moved[name]) for group in study.groups)
@@ -285,6 +289,7 @@ def _late_learners(study: Study) -> Iterator[str]:
 
 
 def _start_up(study: Study) -> Iterator[str]:
+    """Say if the start-up took a notable share of some run's time."""
     shares = [
         1 - training.mean / whole.mean
         for group, training in _ranked(study.groups, "training_seconds")
@@ -307,6 +312,7 @@ def _resumed(study: Study) -> Iterator[str]:
 
 
 def _rough_times(study: Study) -> Iterator[str]:
+    """Say if a run had passed the target loss before its first evaluation in training."""
     target = study.plan.target_loss
     if target is None or TIME_TO_LOSS not in study.columns:
         return
@@ -337,6 +343,7 @@ def _ruined(study: Study) -> Iterator[str]:
 
 
 def _stand_ins(study: Study) -> Iterator[str]:
+    """Say if a small model was simulated with the traffic of a large one."""
     runs = [run for group in study.groups for run in group.runs]
     simulated = [run.config for run in runs if run.config.get("mode") == "simulate"]
     sizes = {(config.get("simulate") or {}).get("parameters") for config in simulated}

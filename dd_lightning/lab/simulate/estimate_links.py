@@ -240,6 +240,7 @@ class RoundTimes:
         return min(1.0, lost)
 
     def _steady_loss(self, way: Way) -> float:
+        """Return the share of a learner's tokens that no merge gets, apart from the run's end."""
         algorithm = self._algorithm
         latency = self.latency_steps(way)
         if self.is_left_out(way):

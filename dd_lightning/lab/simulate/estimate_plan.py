@@ -1,4 +1,9 @@
-"""Plans a run at unequal sites for `dd-lightning estimate`: what fits where, the days, the bill."""
+"""Plans a run at unequal sites for `dd-lightning estimate`: what fits where, the days, the bill.
+
+`Planner.plan` compares a run at all sites that the model fits with the best single site. It tries
+the syncer in each site's region. A *thin* site is one whose link is so slow that its work is merged
+less often, or in fewer bits, than that of the others.
+"""
 
 from __future__ import annotations
 
@@ -176,6 +181,7 @@ def training_bytes(
 
 
 def _unmeasured(config: SyncerConfig) -> tuple[str, ...]:
+    """Name the run's settings with which `SPEED_UPS` were not measured."""
     preset = config.algorithm.preset
     every = config.algorithm.sync_every
     differs = {f"algorithm={preset}": preset != "auto", f"an H of {every}": every > MOST_H}
@@ -270,6 +276,7 @@ class Planner:
         return math.ceil(seconds / min(site.step_s for site in sites))
 
     def _best(self, sites: Sequence[Candidate]) -> Outcome:
+        """Return the outcome at these sites, with the syncer where it is wanted or is best."""
         if len(sites) == 1:
             return self._alone(sites[0])
         if self.syncer_region is not None:

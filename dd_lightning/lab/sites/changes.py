@@ -94,6 +94,7 @@ def _is_harmless(key: str, old: Any, new: Any) -> bool:
 
 
 def _names_code(value: Any) -> bool:
+    """Return whether a value, or any key or value inside it, could make a site run code."""
     if isinstance(value, Mapping):
         value = [*value, *value.values()]
     if isinstance(value, list | tuple):

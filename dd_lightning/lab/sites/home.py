@@ -1,4 +1,8 @@
-"""Runs the syncer's side of a multi-site run: writes the site files and waits for the sites."""
+"""Runs the syncer's side of a multi-site run: writes the site files and waits for the sites.
+
+"Home" is the machine on which the run was launched. It starts the sites that have `ssh` itself. For
+each other site it writes a file, with which somebody runs `dd-lightning join` there.
+"""
 
 from __future__ import annotations
 
@@ -239,6 +243,7 @@ class HomeHost(HeadHost):
 def _wait(
     sites: Collection[SshSite], timeout_s: float, gives_up: Callable[[], bool] = lambda: False
 ) -> None:
+    """Poll the sites until their commands have ended, time is up, or `gives_up()` is true."""
     deadline = time.monotonic() + timeout_s
     while any(site.exit_code is None for site in sites):
         if time.monotonic() > deadline or gives_up():
@@ -249,6 +254,7 @@ def _wait(
 
 
 def _next_step(run: Path, file: SiteFile, site: Site) -> str:
+    """Return the line that tells the user how a site is started, and what it will do."""
     path = site_path(run, file.name)
     step = f"copy {path} there and run `dd-lightning join {path.name}`"
     step += f", which connects to {file.address}"

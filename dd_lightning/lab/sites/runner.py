@@ -1,4 +1,8 @@
-"""Runs a site's learner: as a child that is restarted, or as a job of the site's Slurm or Ray."""
+"""Runs a site's learner: as a child that is restarted, or as a job of the site's Slurm or Ray.
+
+This is the work of `dd-lightning join`. It also reports the site's state to the syncer, and first
+uploads ("hands in") any work that an earlier learner has saved but could not send.
+"""
 
 from __future__ import annotations
 
@@ -118,6 +122,7 @@ class SiteRunner:
         return code
 
     def _run(self, once: bool) -> int:
+        """Run the learner to its end, send the site's last report, and return the exit code."""
         if self.site.rank == 0:
             file = self.site.file
             self.site.say(f"joins {file.address} from {self.site.folder}{file.share_clause}")
@@ -293,6 +298,7 @@ class SiteRunner:
         return ExitCode.WRONG_SETTING if code == ExitCode.WRONG_SETTING else ExitCode.FAILED, reason
 
     def _show(self, output: str) -> None:
+        """Print the learner's output, and note the warnings and events that it tells of."""
         show(output)
         self._is_run_stopped |= RUN_STOPPED in output
         if match := re.search(f"{WORK_LOST}.*", output):

@@ -188,6 +188,7 @@ class SshSite:
         ]
 
     def _connect(self) -> None:
+        """Start ssh with the site's script, unless its login was refused before."""
         if self._refusal and not self._client.has_master():
             self.last_line = self._refusal
             self._ended(ExitCode.FAILED, self.action == ATTACH)

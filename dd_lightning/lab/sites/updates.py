@@ -128,6 +128,7 @@ class Updates:
             done.set()
 
     def _take(self, file: SiteFile) -> None:
+        """Switch to a site file if it differs from the present one. Raises SettingError."""
         if file.stem != self._site.file.stem:
             raise SettingError("it is of another site or another run")
         if file != self._site.file:

@@ -1,4 +1,7 @@
-"""Arrow files, as `datasets` saves and caches them, and what Parquet shares with them."""
+"""Reads Arrow files, as `datasets` saves and caches them.
+
+`parquet.py` uses the same helpers to turn record batches into rows.
+"""
 
 from __future__ import annotations
 

@@ -230,6 +230,7 @@ def _winner(rivals: Mapping[Format, Rival], notes: Account) -> Rival:
 
 
 def _nothing(files: Sequence[File], kind: str, setting: str, notes: Account) -> SettingError:
+    """Return the error for a source in which no file holds this kind of data."""
     suffixes = [
         suffix
         for candidate in FORMATS

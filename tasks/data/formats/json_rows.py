@@ -99,6 +99,7 @@ def _is_array(head: bytes) -> bool:
 
 
 def _is_indented(head: bytes) -> bool:
+    """Return whether the file begins like one pretty-printed object, with `{` on its own line."""
     return head.removeprefix(codecs.BOM_UTF8).lstrip().partition(b"\n")[0].strip() == b"{"
 
 

@@ -115,6 +115,7 @@ def _samples(stream: IO[bytes]) -> Iterator[tuple[str, Fields, int]]:
 
 
 def _members(stream: IO[bytes]) -> Iterator[tuple[str, bytes, int]]:
+    """Yield each regular file's name, content and offset, except hidden files and metadata."""
     with damage_as("no tar", tarfile.TarError):
         tar: Any = tarfile.open(fileobj=stream, mode="r|*", tarinfo=_Header)  # noqa: SIM115
     with tar, damage_as("tar is cut off", tarfile.TarError, EOFError, zlib.error):

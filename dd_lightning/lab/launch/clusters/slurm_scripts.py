@@ -1,4 +1,8 @@
-"""Builds a run's Slurm batch scripts. All of the user's values are quoted, except `setup`."""
+"""Builds a run's Slurm batch scripts. All of the user's values are quoted, except `setup`.
+
+Every script is `SCRIPT`: a loop that runs `srun`, asks `FATE` what Slurm is doing with the job, and
+asks `jobs/restarts.py` whether to start again. Braces are doubled for `str.format`.
+"""
 
 from __future__ import annotations
 

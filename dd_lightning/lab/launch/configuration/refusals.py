@@ -83,6 +83,7 @@ def one_line(error: BaseException) -> str:
 
 
 def _unknown_key(error: ConfigKeyError | ConfigAttributeError) -> str:
+    """Say that a key is no setting, with the likeliest hint at what was meant."""
     parent = error.parent_node
     name = str(error.full_key)
     allowed = [str(key) for key in parent] if isinstance(parent, DictConfig) else []

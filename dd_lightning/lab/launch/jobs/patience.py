@@ -1,4 +1,7 @@
-"""A timeout for work that grows with the model: it runs only while no bytes are moved."""
+"""A stall timeout, for work whose duration grows with the model, such as saving a checkpoint.
+
+It runs out only while the watched processes read and write next to nothing.
+"""
 
 from __future__ import annotations
 
