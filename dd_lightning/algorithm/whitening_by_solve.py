@@ -29,11 +29,14 @@ BLOCK = 512
 
 
 def whiten_by_solve(matrices: Sequence[Tensor], tile: int, threads: int = 1) -> None:
-    """Whiten each matrix in place. A tile that is being worked on takes twice its memory on top."""
+    """Whiten each matrix in place, in tiles of at most `tile` rows.
+
+    A tile that is being worked on takes twice its memory on top.
+    """
     tiles = [
         block for matrix in matrices if min(matrix.shape) > 1 for block in _tiles(matrix, tile)
     ]
-    if threads == 1 or all(tile.numel() < LEAST_FOR_THREADS for tile in tiles):
+    if threads == 1 or all(block.numel() < LEAST_FOR_THREADS for block in tiles):
         for block in tiles:
             _whiten(block, map)
         return
@@ -43,23 +46,34 @@ def whiten_by_solve(matrices: Sequence[Tensor], tile: int, threads: int = 1) -> 
 
 
 def _whiten(update: Tensor, each: Map) -> None:
+    """Replace the tile X by a·X + b·W, which has the same length and flatter singular values.
+
+    W = λ·(X·Xᵀ + λ·I)⁻¹·X is the *weak part* of X. It scales a direction of singular value σ by
+    λ / (σ² + λ), so it keeps the directions below √λ, and removes those far above.
+
+    Args:
+        each: `map`, or a thread pool's.
+    """
     strips = update.split(BLOCK, dim=1)
     length = math.hypot(*each(lambda strip: float(strip.double().norm()), strips))
     limits = torch.finfo(update.dtype)
     if not limits.tiny < length < limits.max:
         return
     update.div_(length)  # its squares now neither overflow nor vanish
-    damping = DAMPING**2 / len(update)
+    damping = DAMPING**2 / len(update)  # λ; the mean of the squared singular values is now 1 / rows
     gram, largest = _gram(update, each)
     gram.diagonal().add_(damping)
-    _factorize(gram, each, BLOCK)
+    _factorize(gram, each, BLOCK)  # Cholesky, in place
 
     def weak_part(strip: Tensor) -> tuple[Tensor, float, float]:
+        """Return these columns of W, and their shares of ⟨X, W⟩ and |W|²."""
         part = _solve(gram, strip, BLOCK).mul_(damping)
         return part, float((part * strip).sum()), float(part.square().sum())
 
     parts, products, squares = zip(*each(weak_part, strips), strict=True)
-    a, b = _factors(math.sqrt(damping) / (2 * largest), sum(products), sum(squares))
+    # W's singular values peak at √λ / 2. This ratio a / b gives X's strongest direction that size.
+    ratio = math.sqrt(damping) / (2 * largest)
+    a, b = _factors(ratio, sum(products), sum(squares))
     list(each(lambda strip, part: strip.mul_(a).add_(part, alpha=b).mul_(length), strips, parts))
 
 
@@ -71,9 +85,10 @@ def _gram(matrix: Tensor, each: Map) -> tuple[Tensor, float]:
     def multiply(pair: tuple[slice, slice]) -> float:
         rows, columns = pair
         gram[pair] = block = matrix[rows] @ matrix[columns].T
-        return float(block.square().sum()) * (1 if rows == columns else 2)
+        copies = 1 if rows == columns else 2  # a block below the diagonal has a mirror image
+        return float(block.square().sum()) * copies
 
     pairs = [
         (rows, columns) for rows in _blocks(size, BLOCK) for columns in _blocks(rows.stop, BLOCK)
     ]
-    return gram, sum(each(multiply, pairs)) ** 0.25
+    return gram, sum(each(multiply, pairs)) ** 0.25  # the squares of X·Xᵀ add up to Σσ⁴

@@ -16,8 +16,8 @@ _INNER = ("base_dataloader", "batch_sampler", "sampler", "_sampler")  # attribut
 def parts_of(loader: Any) -> Iterator[Any]:
     """Yield a loader, its samplers and batch samplers, and the objects that they wrap."""
     found = [loader]
-    seen = {id(None), id(loader)}
-    for part in found:
+    seen = {id(None), id(loader)}  # None stands for a missing attribute
+    for part in found:  # breadth first: the list grows meanwhile
         yield part
         inner = [getattr(part, name, None) for name in _INNER]
         if isinstance(part, DistributedSampler):  # Lightning's wrapper of another sampler

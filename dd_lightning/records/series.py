@@ -34,7 +34,8 @@ __all__ = ["AWAY", "HANDING_IN", "PAUSED", "STEPPING", "Evaluated", "Series", "S
 
 MOST_SETS = 16  # validation sets with a curve of their own
 MOST_WARNINGS = 1000  # different texts
-# Only the parts of a series read these events, but a subclass may override their `on_*` methods.
+# `feed` gives every event to the parts of a series. These reach them through `Series.on_*` instead,
+# which a subclass may override.
 HANDED_ON = frozenset({"round_open", "merge", "all_reduce", "state", "dead", "leave"})
 CODEC_BITS = {"none": 32, "bf16": 16, "int8": 8, "int4": 4, "int2": 2, "int1": 1}
 CODEC_BITS |= {"auto": 4, "auto_int2": 2}  # on a good link

@@ -225,14 +225,14 @@ def _messages(turn: Mapping[str, Any]) -> Messages:
 
 def _parts(content: Any) -> list[dict[str, Any]]:
     """Convert a turn's content, a string or a list of typed parts, to text and image parts."""
+    if isinstance(content, str | int | float):
+        return [{"type": "text", "text": str(content)}]
     parts: list[dict[str, Any]] = []
     as_list = [] if content is None else [content]
     raw_parts = content if isinstance(content, list) else as_list
     for part in raw_parts:
         kind = part.get("type") if isinstance(part, Mapping) else None
-        if isinstance(part, str | int | float) and part is content:
-            parts.append({"type": "text", "text": str(part)})
-        elif kind == "text":
+        if kind == "text":
             parts.append({"type": "text", "text": str(part.get("text") or "")})
         elif kind in ("image", "image_url"):
             image = next(filter(None, map(part.get, ("image", "path", "url", "image_url"))), None)
@@ -247,6 +247,7 @@ def _parts(content: Any) -> list[dict[str, Any]]:
 def _split_at_marks(parts: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     """Yield the parts, with an image part in place of each `<image>` mark in a text."""
     for part in parts:
+        # An image part counts as one mark. Its path is dropped, since the image is loaded by now.
         for index, text in enumerate(_MARK.split(part.get("text", "<image>"))):
             if index:
                 yield {"type": "image"}

@@ -2,6 +2,13 @@
 
 A learner has two counts. Its *own steps* are the optimizer steps that it has made. Its *position*
 is the run's step, which is ahead of those if the learner is slow or has joined late.
+
+Take a learner of half the speed that joins at step 100 of 500. Its `first_step` is 100. It ends at
+position 500 with 200 `own_steps`, and so has 300 `skipped_steps`. If its loop counts to 500 by
+itself, those are also its `spare_steps`, which it may make idly after the run's end.
+
+`Learner` sets the attributes as it joins, steps and leaves, and overrides `_notes` and
+`_steps_of_a_pass`.
 """
 
 from __future__ import annotations
@@ -132,13 +139,23 @@ class Pacing:
 
     def _begin_schedules(self, optimizers: Sequence[Optimizer]) -> None:
         """Bring the schedulers to the position, and warm up an optimizer that has no state."""
-        session = self._joined
-        config = session.config
+        self._rates = StepRates(optimizers, self._make_schedules(optimizers), self._counts)
+        self._rates.peak = float(self.restored.get("peak_rate", 0.0))
+        self._given = self._saved_notes().get("given", {})
+        if self.adapter.options.settings is None:  # a task's changed settings always win
+            self._rates.before_first_step = self._compare_options
+        self.follow_schedules()
+        self._warm_up_if_empty(optimizers)
+
+    def _make_schedules(self, optimizers: Sequence[Optimizer]) -> Schedules:
+        """Wrap the schedulers, and tell them to which position their present state belongs."""
+        config = self._joined.config
         follows = self.bound == BY_STEPS and config.algorithm.shares_clock
         has_peers = follows and config.learners != 1
         sets_rates = self.adapter.options.sets_rates
         schedules = Schedules(self._as_schedules(), optimizers, self._warn, has_peers, sets_rates)
         schedules.start_step = self.start_step
+        # The key "start_step" of a checkpoint is its position less its own steps.
         saved_at = self.own_steps + int(self.restored.get("start_step", self.start_step))
         counts_from_zero = not saved_at and self.bound != BY_ITSELF
         for schedule in schedules.all:
@@ -146,16 +163,16 @@ class Pacing:
                 self._warn(UNNAMED_START.format(name=schedule.name, at=schedule.at))
         are_new = self.was_interrupted and not self.has_checkpoint  # `fit` has made them anew
         if are_new and not any(schedule.is_stepped_by_script for schedule in schedules.all):
+            # A schedule of known length is replayed from its beginning. Any other begins again.
             schedules.begin(self.own_steps, 0 if self.max_steps else saved_at)
         else:
             schedules.begin(self.own_steps, saved_at, self.restored.get("schedules", ""))
         schedules.has_strayed |= self.was_interrupted and self.max_steps is not None
-        self._rates = StepRates(optimizers, schedules, self._counts)
-        self._rates.peak = float(self.restored.get("peak_rate", 0.0))
-        self._given = self._saved_notes().get("given", {})
-        if self.adapter.options.settings is None:  # a task's changed settings always win
-            self._rates.before_first_step = self._compare_options
-        self.follow_schedules()
+        return schedules
+
+    def _warm_up_if_empty(self, optimizers: Sequence[Optimizer]) -> None:
+        """Warm the rate up if the optimizers' state is spoilt, out of date, or was never there."""
+        session = self._joined
         if self.has_checkpoint and not self._has_finite_state(optimizers):
             self._warn(SPOILT_STATE)
             session.reset_inner = True
@@ -223,7 +240,9 @@ class Pacing:
             saved = json.dumps(json.loads(saved) | self._notes())
         peak = self._rates.peak if self._rates else self.restored.get("peak_rate", 0.0)
         state = {"first_step": self.first_step, "schedules": saved, "peak_rate": peak}
-        return state | {"continued_at": self.start_step} if self.start_step else state
+        if self.start_step:
+            state["continued_at"] = self.start_step  # the key "start_step" has another meaning
+        return state
 
     def _notes(self) -> dict[str, Any]:
         """Return the plain values that a checkpoint keeps beside the schedulers' state."""

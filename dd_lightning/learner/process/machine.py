@@ -1,4 +1,9 @@
-"""The memory and cores that a learner needs. Launchers use this too, so it imports no torch."""
+"""Formulas for the memory, cores and waiting time that a learner needs beside its training.
+
+`estimate` and the launchers' requests use them, so this file imports no torch. A fragment usually
+moves between GPU and host whole, in the background. One that is too large moves in *pieces*, while
+training waits.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +19,8 @@ CPUS_PER_GPU = 4  # that a learner on GPUs is expected to keep busy, with its da
 MOST_CODEC_THREADS = 8  # more would only wait for memory
 
 SMALL = 1 << 20  # elements: a fragment of no more is always whole on the device
-MOST_OF_MODEL = 1 / 3  # that a larger one may be
-PIECES = 24  # of the model, in which it moves otherwise
+MOST_OF_MODEL = 1 / 3  # a fragment with a larger share of the model moves in pieces
+PIECES = 24  # a piece is at most the model divided by this
 
 PROCESS_BYTES = 760e6  # Python, torch and Lightning without a model
 RANK_BYTES = {"cpu": 2e9, "gpu": 16e9}  # an allowance for a rank's libraries and data loaders
@@ -37,10 +42,11 @@ NCCL_BYTES = 3.3e9  # for sending shards among eight H100s, as NVIDIA/nccl#1685 
 DEVICE_S = {"cpu": 1 / 2, "gpu": 1 / 1000}  # a copy within the device
 IN_NODE_S = 1 / 350  # through rank 0's NVLink
 BETWEEN_NODES_S = 1 / 50  # through rank 0's network card
-# These were measured on a CPU.
+# Seconds for a GB that moves in pieces, measured on a CPU.
 PIECES_S = 0.22  # out and in, while training waits
 BLENDED_PIECES_S = 2.6  # the same with a rebase
-TRANSFER_S = 15e-6  # in Python, for one send or receive
+
+TRANSFER_S = 15e-6  # seconds in Python for one send or receive, whatever its size
 
 
 def codec_threads(cores: int) -> int:
@@ -96,7 +102,9 @@ def boundary_s(
         ranks: of the whole learner.
     """
     gigabytes = WEIGHT_BYTES * fragment / 1e9
-    copies = 4 if blends else 2  # within the device
+    # Within the device, one fragment is copied out and one in. A blend also reads the learner's
+    # own weights and their base.
+    copies = 4 if blends else 2
     each_s = DEVICE_S[device] * copies  # for each GB
     if in_pieces:
         each_s += BLENDED_PIECES_S if blends else PIECES_S
@@ -104,8 +112,10 @@ def boundary_s(
         if ranks > 1:
             each_s += BETWEEN_NODES_S if nodes > 1 else IN_NODE_S
         return gigabytes * each_s
-    passes = 3 if blends else 2  # of all shards, to rank 0 or from it
-    each_s += passes * ((1 / nodes - 1 / ranks) * IN_NODE_S + (1 - 1 / nodes) * BETWEEN_NODES_S)
+    passes = 3 if blends else 2  # rank 0 gathers the shards and scatters a merge; a blend gathers
+    from_own_node = 1 / nodes - 1 / ranks  # shares of a fragment; rank 0's own shard stays
+    from_other_nodes = 1 - 1 / nodes
+    each_s += passes * (from_own_node * IN_NODE_S + from_other_nodes * BETWEEN_NODES_S)
     return gigabytes * each_s + passes * tensors * (ranks - 1) * TRANSFER_S
 
 
@@ -153,7 +163,9 @@ def node_memory(
     loads. Rank 0 of a sharded learner has them whole while it fills the shards.
     """
     frozen_bytes = WEIGHT_BYTES * frozen
-    is_sharded |= device == "gpu" and TRAINING_BYTES * parameters + frozen_bytes > gpu_memory
+    must_be_sharded = device == "gpu" and TRAINING_BYTES * parameters + frozen_bytes > gpu_memory
+    is_sharded |= must_be_sharded
+    # Copies of the model on this node: 8 under DDP with 8 ranks, and 1/4 under FSDP on 4 nodes.
     replicas = 1 / nodes if is_sharded else ranks
     uncounted = replicas - 1 if is_first else replicas  # `host_memory` counts one replica
     trained_here = uncounted if device == "cpu" else 0

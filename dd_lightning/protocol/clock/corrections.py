@@ -1,4 +1,17 @@
-"""Decides when a learner has strayed from the run's position, and sends it a `Clock`."""
+"""Decides when a learner has strayed from the run's position, and sends it a `Clock`.
+
+A learner's *position* is the step of its learning-rate schedule, and its *target* is where the run
+wants it. A `Clock` tells it a position, and by how much that advances with each of its own steps.
+
+    the learner is                          it is told
+    within the tolerance of its target      nothing
+    behind                                  to jump forward
+    ahead                                   to stand still until the run is there
+    over three tolerances ahead             to go back
+
+Under a token budget the target follows the merged tokens. The budget may need more steps than
+`max_steps`. These are *overtime*, which the learner spends at its last position.
+"""
 
 from __future__ import annotations
 
@@ -30,36 +43,42 @@ class Corrections:
         is_on_its_way = pace.sent is not None and pace.sent != message.clock
         if is_on_its_way and now < pace.sent_s + run.config.timeouts.pull_least:
             return
-        ratio = self.speed.slowness(member)
-        scale, overtime = self.speed.budget_terms(member)
+        slowness = self.speed.slowness(member)  # steps of the run in one of the learner's
+        scale, overtime = self.speed.budget_terms(member)  # scale: positions in a step of the run
         target = self.speed.target(member)
         error = pace.position - target
         slack = self._tolerance(member)
+        # A learner hears of its overtime with its first clock, and again while it is spending it.
         needs_overtime = overtime and (message.clock is None or self._is_in_overtime(member))
+        # Reports come in bunches, so the run's own count may lag by `bunch` steps.
         has_strayed = not -slack <= error <= slack + self.speed.bunch
         if error > 0 and self._brings_tokens(member):
-            # A clock from the merged tokens would make it train its own again after another crash.
+            # The syncer has restarted from an old checkpoint, and this learner has trained on. If
+            # it were set back now, and the syncer crashed again before merging its weights, it
+            # would train those tokens a second time. So it keeps its position.
             target = pace.position
             has_strayed = False
             needs_overtime = needs_overtime and not self._holds_budget(member)
         if needs_overtime or has_strayed:
             back = self._has_to_go_back(member)
-            self.send(member, now, target, ratio * scale * self.speed.worth, back, overtime)
-            if ratio == self.speed.worth == 1:
-                pace.lead = run.progress
+            # `worth` is below 1 while only learners with small batches train.
+            positions_per_step = slowness * scale * self.speed.worth
+            self.send(member, now, target, positions_per_step, back, overtime)
+            keeps_pace = slowness == self.speed.worth == 1
+            if keeps_pace:
+                pace.lead = run.progress  # its further steps count from where the run is now
 
     def hold(self, member: Member, step: int, now: float) -> None:
         """Tell a learner to stay at this step of its schedule while it trains on.
 
         Its position still advances very slowly, so that its loop ends if no syncer comes back.
         """
-        if (
-            self.speed.follows(member)
-            and now >= member.pace.sent_s + self.run.config.timeouts.pull_least
-        ):
-            left = max(1, (member.join.max_steps or 0) - step)
-            pace = min(1.0, left * (member.pace.step_s or JITTER_S) / HOLD_S)
-            self.send(member, now, step, pace, True, 0)
+        is_due = now >= member.pace.sent_s + self.run.config.timeouts.pull_least
+        if self.speed.follows(member) and is_due:
+            steps_left = max(1, (member.join.max_steps or 0) - step)
+            # At this pace the rest of its schedule takes `HOLD_S`.
+            crawl = min(1.0, steps_left * (member.pace.step_s or JITTER_S) / HOLD_S)
+            self.send(member, now, position=step, pace=crawl, back=True, overtime=0)
 
     def send(
         self, member: Member, now: float, position: int, pace: float, back: bool, overtime: int
@@ -113,7 +132,10 @@ class Corrections:
         return member.pace.position - self.speed.target(member) > 3 * self._tolerance(member)
 
     def _brings_tokens(self, member: Member) -> bool:
-        """Return whether its lead says nothing, since the budget does not count its tokens yet."""
+        """Return whether the learner is back from an outage with tokens that the budget lacks.
+
+        It then seems ahead of its target only until its weights are merged.
+        """
         return self.run.config.budget_tokens is not None and member.is_returning
 
     def _holds_budget(self, member: Member) -> bool:

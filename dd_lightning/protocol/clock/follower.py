@@ -12,7 +12,7 @@ class Follower:
     """A learner's position after each step, by the last `Clock`."""
 
     clock: Clock | None = None
-    may_go_back: bool = False
+    may_go_back: bool = False  # the session resets it once the schedule has moved
 
     def take(self, clock: Clock) -> bool:
         """Follow this clock from now on. Returns False for one that a newer one has overtaken."""

@@ -6,6 +6,12 @@
 The first of these gets its name last, so a checkpoint exists once all its parts do. A part is a
 hard link to the further syncer's file where both see one disk, and else a copy. It never changes,
 so whatever renames, links or rewrites a checkpoint leaves its parts alone.
+
+One checkpoint goes through these calls of `Gathering`:
+
+1. `expect` names the parts, and all syncers begin to write.
+2. `own_written` and, for each further syncer, `collect` report one part each, in any order.
+3. The last of them calls back `GatheringWriter._gathered`, which calls `commit` and `finish`.
 """
 
 from __future__ import annotations
@@ -51,8 +57,8 @@ def _stem(part: str) -> str:
 class _Pending:
     """A checkpoint whose parts are being written or fetched."""
 
-    parts: list[str]  # of all syncers
-    missing: int
+    parts: list[str]  # of all syncers; `state["parts"]` of a job lacks the first syncer's
+    missing: int  # parts that have not arrived
     error: BaseException | None = None
     then: Callable[[BaseException | None], None] | None = None  # known once the first's is written
 
@@ -71,6 +77,8 @@ class Gathering:
         self._parts = folder / PARTS
         self._disk = disk
         self._before_rename = before_rename
+        # It guards the count of arrivals, and `_known`. The other fields need none: each entry of
+        # `_pending` is added before its threads start, and removed after the last has ended.
         self._lock = threading.Lock()
         self._abandoned = threading.Event()
         self._pending: dict[str, _Pending] = {}  # by the stem of its parts' names
@@ -137,6 +145,7 @@ class Gathering:
         self._arrived(part, error)
 
     def _arrived(self, part: str, error: BaseException | None) -> None:
+        """Count a part that is written or has failed, and call back after the last one."""
         pending = self._pending[_stem(part)]
         with self._lock:
             pending.error = pending.error or error
@@ -164,7 +173,8 @@ class Gathering:
     def remove_unused(self) -> None:
         """Delete the parts that no checkpoint names any more."""
         with self._lock, contextlib.suppress(OSError):  # space is lost, and no work
-            # The newest come first: the evaluator links one into `best/` before it is thinned.
+            # The top folder must be read before its subfolders. A checkpoint is linked into
+            # `best/` and only then deleted at the top, so the other order could miss both names.
             used = {part for file in self._folder.glob("*.ckpt") for part in part_names(file)}
             for file in self._folder.glob("*/*.ckpt"):
                 used.update(part_names(file) if file.parent != self._parts else ())
@@ -216,7 +226,8 @@ class GatheringWriter(CheckpointWriter):
         self._gathering.finish(job)
         if error is not None:
             self._gathering.remove_unused()
-        super()._written(job, file, error, num_bytes * (1 + len(job.state["parts"])))
+        syncers = 1 + len(job.state["parts"])  # whose parts are about equally large
+        super()._written(job, file, error, num_bytes * syncers)
 
     def _thin(self, keep: int, older: int) -> list[CheckpointInfo]:
         kept = super()._thin(keep, older)

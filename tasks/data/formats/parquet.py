@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import itertools
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import IO
@@ -72,13 +72,9 @@ def open_parquet(file: File, reading: Reading) -> Iterator[Chunks]:
         firsts = [0, *itertools.accumulate(counts)]
 
         def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
-            # With shuffling, every reader takes scattered rows of the whole group, which are a fair
-            # sample even if it is sorted. In sequential order, each reader takes a range of rows.
-            is_shuffled = bool(file.pieces)
-            in_group = (Part() if is_shuffled else part).of(counts[chunk])
-            first = firsts[chunk]
-            span = range(first + in_group.start, first + in_group.stop)
-            owns = part.owns() if is_shuffled else span.__contains__
+            """Yield a reader's `part` of one row group. `offset` is only for formats that jump."""
+            first = firsts[chunk]  # the file's number of the next batch's first row
+            span, owns = _rows_to_read(file, part, first, counts[chunk])
             # Dictionary encoding hides the size of images that repeat, so few are read at once.
             rows = min(batch_rows(row_bytes[chunk]), 8 if reading.image_path else PAGE_ROWS)
             with damage():
@@ -89,21 +85,40 @@ def open_parquet(file: File, reading: Reading) -> Iterator[Chunks]:
                     for number, row, size in own_rows(batch, first, owns):
                         name = f"{file.name} row {number}"
                         done = (number + 1 - span.start) / len(span)
-                        yield Record(name, size, done, row, reading.decode, number)
+                        yield Record(name, size, done, row, decode=reading.decode, number=number)
                     first += len(batch)
                     if first >= span.stop:
                         return
 
-        pages = (
+        page_bytes = (
             mean_bytes * min(PAGE_ROWS, count)
             for mean_bytes, count in zip(row_bytes, counts, strict=True)
         )
-        chunks = Chunks(len(groups), read, "group", int(PAGE_COPIES * max(pages, default=0)))
+        memory_bytes = int(PAGE_COPIES * max(page_bytes, default=0))
+        chunks = Chunks(len(groups), read, access="group", memory_bytes=memory_bytes)
         yield with_schema(chunks, schema, columns, reading)
 
 
+def _rows_to_read(
+    file: File, part: Part, first: int, count: int
+) -> tuple[range, Callable[[int], bool]]:
+    """Return the rows that a reader passes over in a group, and the test for those that it keeps.
+
+    With shuffling, every reader keeps scattered rows of the whole group, which are a fair sample
+    even if the group is sorted. In sequential order, each reader takes a range of rows.
+    """
+    is_shuffled = bool(file.pieces)  # only a shuffled file is dealt in pieces
+    in_group = (Part() if is_shuffled else part).of(count)
+    span = range(first + in_group.start, first + in_group.stop)
+    return span, part.owns() if is_shuffled else span.__contains__
+
+
 def _footer(stream: IO[bytes]) -> bytes:
-    """Read the file's footer and no more; pyarrow would fetch 64 kB even for a short one."""
+    """Read the file's footer and no more; pyarrow would fetch 64 kB even for a short one.
+
+    A file ends with the footer, its length in four bytes, and "PAR1". Of a damaged file only the
+    last eight bytes are returned, so that pyarrow raises its own error.
+    """
     size = stream.seek(0, os.SEEK_END)
     end = read_at(stream, max(0, size - 8), 8)
     length = int.from_bytes(end[:4], "little")
