@@ -726,6 +726,7 @@ class RunState:
             "package_version": __version__,
             "epoch": self.epoch,
             "run_id": self.run_id,
+            "first_run": "",  # unused since 0.9.0
             "config": self.config.to_dict(),
             "tensors": [
                 [t.name, list(t.shape), t.kind, t.module]

@@ -118,6 +118,7 @@ def test_a_newcomer_gets_the_donors_moments_and_the_runs_rate(syncer, amsgrad):
 
 def test_donating_changes_not_one_bit_of_the_donors_way(syncer, monkeypatch):
     monkeypatch.setattr("dd_lightning.protocol.donations.CHUNK_BYTES", 64)  # many pieces
+    monkeypatch.setattr("dd_lightning.protocol.donations.LARGE_CHUNK_BYTES", 64)
     no_rounds = {"sync_every": 1000, "clock": "own"}
 
     class Way(Adam):

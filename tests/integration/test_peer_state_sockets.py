@@ -90,6 +90,7 @@ class Script(pl.Callback):
 @pytest.fixture
 def stage(monkeypatch):
     monkeypatch.setattr("dd_lightning.protocol.donations.CHUNK_BYTES", 64)  # 150 pieces
+    monkeypatch.setattr("dd_lightning.protocol.donations.LARGE_CHUNK_BYTES", 64)
     made, donate = Stage(), StateLink.donate
 
     def recorded(self, source):

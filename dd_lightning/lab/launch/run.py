@@ -331,7 +331,10 @@ class LocalHost:
         self.interrupt = Interrupt()
         self.clock = time.monotonic
         self.sleep: Callable[[float], None] = time.sleep
-        self.starter = starter or ProcessStarter(settings, folder, self.interrupt, say)
+        self._starts_early = starter is None  # a caller's own starter begins nothing unasked
+        self.starter = starter or ProcessStarter(
+            settings, folder, self.interrupt, say, starts_early=True
+        )
         supervisor = Supervisor(settings.max_restarts, settings.restart_after_s)
         self.processes = SupervisedProcesses(self.starter.start, supervisor, folder / TAPE, say)
         disk_mib = settings.faults.disk_mib
@@ -388,7 +391,8 @@ class LocalHost:
 
     def end(self) -> list[str]:
         """End learners and evaluator, then the syncers with the proxy."""
-        self.starter.end_early_learners()
+        if self._starts_early:
+            self.starter.end_early_learners()
         first = dict(self.processes.children)
         last = [
             first.pop(role) for role in [*first] if role == PROXY or syncer_index(role) is not None

@@ -95,7 +95,11 @@ def write_configs(settings: Settings, folder: Path) -> None:
 
 
 class ProcessStarter:
-    """Starts the processes of one run in its folder."""
+    """Starts the processes of one run in its folder.
+
+    Args:
+        starts_early: `prepare` may start a script's learners. Call `end_early_learners` in the end.
+    """
 
     def __init__(
         self,
@@ -103,8 +107,10 @@ class ProcessStarter:
         folder: Path,
         interrupt: Interrupt,
         say: Callable[[str], None] = print,
+        starts_early: bool = False,
     ) -> None:
         self._say = say
+        self._starts_early = starts_early
         self._gpus = deal_gpus(settings, visible_gpus())  # `prepare` asks torch
         self.address = ""  # of this machine's syncers, with commas between them, once they listen
         self.parameters: int | None = None  # of the task's model, once its data is made
@@ -184,7 +190,8 @@ class ProcessStarter:
             settings.proxied or settings.faults.kinds
         )
         is_new = settings.resume is None  # a resumed syncer may load for longer than they wait
-        return settings.experiment.is_script and settings.launcher.is_local and is_new and is_plain
+        is_local_script = settings.experiment.is_script and settings.launcher.is_local
+        return self._starts_early and is_local_script and is_new and is_plain
 
     def end_early_learners(self) -> None:
         """Kill the learners that began ahead of the syncer, unless `start` has taken them."""

@@ -68,6 +68,7 @@ SYNCER |= {"launcher.listen": "tcp://localhost:0", "evaluate.accelerator": "cpu"
 JOBS = {"launcher.max_restarts": 17, "launcher.restart_after_s": 1.5, "launcher.wait": False}
 JOBS |= {"launcher.syncer.time": 77, "launcher.parameters": 10**10, "launcher.queue_s": 9999}
 FROZEN = {"launcher.frozen_parameters": 10**10}
+OTHER_SYNCERS = {"launcher.other_syncers": "['tcp://new.example:7']"}
 
 
 def test_every_accepted_setting_has_a_case():
@@ -75,7 +76,7 @@ def test_every_accepted_setting_has_a_case():
     of_a_site = {*keys_with(May.RESUME_SITE)} - {*STEERABLE}
     assert of_a_site == {*RANKS, *ARGUMENTS, *ROUTE, *SSH, *ENGINES}
     cases = [*ARGUMENTS, *HOME, *SYNCER, *JOBS, *(f"launcher.learner.{one}" for one in JOB_OPTIONS)]
-    cases += [*FROZEN, *STEERABLE]
+    cases += [*FROZEN, *STEERABLE, *OTHER_SYNCERS]
     changeable = [key for key in keys_with(May.RESUME) if syncer_key(key) is None]
     others = [key for key in changeable if not any(is_among(one, [key]) for one in cases)]
     assert others == ["launcher.recovery_key"]  # which test_takeover.py uses
@@ -270,6 +271,12 @@ def test_the_launcher_logs_in_to_the_new_host(run, monkeypatch):
     assert (command[0], command[-2]) == ("other-ssh", "new.invalid") and "-R" in command
     assert "/new/place" in script and "activate_new" in script
     assert SiteFile.read(site_path(run, "b")).address == HOME["launcher.address"]
+
+
+def test_a_further_syncer_moves_to_another_machine(run):
+    write_run(run, ["a"], "syncers=2", "launcher.other_syncers=['tcp://old.example:7']")
+    settings = resume(run, *typed(OTHER_SYNCERS))
+    assert write_site_file(run, settings.values, "a").address.endswith(",tcp://new.example:7")
 
 
 def test_the_syncer_and_the_evaluator(run):
