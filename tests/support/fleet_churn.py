@@ -273,6 +273,7 @@ class Churn:
 
     syncer_type = Syncers
     budget = None
+    more_steps = 0  # with which the finished run is resumed
     step = 1  # what a step of the run adds to a fragment
 
     def __init__(self, links, syncers=1, steps=400, seed=0, parameters=10**9, **config):
@@ -477,11 +478,12 @@ class Churn:
             assert twice < self.sync_every or self.said(SAYS_REPEAT), (name, twice)
 
 
-def drawn_churn(seed, steps=400, blows=3):
+def drawn_churn(seed, steps=400, blows=3, syncers=None):
     """Return a run in which several things go wrong at each of `blows` moments."""
     r = random.Random(seed)
     links = [r.choice([0.05, 0.05, 0.3, 1.5, 3.0]) for _ in range(r.randint(2, 4))]
-    syncers = r.choice([1, 1, 2, 3])
+    drawn = r.choice([1, 1, 2, 3])  # in any case, so that the later draws stay as they are
+    syncers = syncers or drawn
     churn = Churn(links, syncers, steps, seed, parameters=r.choice([10**7, 10**9]))
     for at_s in sorted(r.uniform(0.2, 0.95) * steps for _ in range(blows)):
         events = [(0.2, "roll_back", r.randint(10, 100))]

@@ -161,14 +161,15 @@ class Unequal(Churn):
         return self
 
 
-def drawn_unequal(seed, steps=400, has_budget=False):
+def drawn_unequal(seed, steps=400, has_budget=False, syncers=None):
     """Return a run whose batches differ up to a hundredfold, and whose speeds up to tenfold."""
     r = random.Random(seed)
     sizes = [(1000, 1.0)]
     sizes += [(r.choice([10, 10, 100, 500, 1000]), r.choice([0.3, 1.0, 3.0])) for _ in "ab"]
     sizes = r.sample(sizes[: (count := r.randint(2, 3))], count)
     budget = int(steps * sum(tokens / step_s for tokens, step_s in sizes)) if has_budget else None
-    syncers = r.choice([1, 1, 2])
+    drawn = r.choice([1, 1, 2])  # in any case, so that the later draws stay as they are
+    syncers = syncers or drawn
     run = Unequal(sizes, syncers, steps, seed, r.choice([10**6, 10**9]), budget_tokens=budget)
     for at_s in sorted(r.uniform(0.1, 0.6) * steps for _ in range(2)):
         events = [(0.5, "take_over", r.choice([5, 100]), *r.choices([0, 50, 150], k=count))]
