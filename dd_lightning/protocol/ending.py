@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from dd_lightning.errors import NO_QUORUM
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.actions import MOVED, Done
+from dd_lightning.protocol.bandwidth.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.bandwidth.participation import upload_bits
 from dd_lightning.protocol.clock.last_merge import LastMerge
 from dd_lightning.protocol.clock.progress import RunProgress
@@ -163,7 +164,11 @@ class RunEnding:
 
     def _upload_due_s(self, member: Member) -> float:
         """Return by when the finished learner's link should have brought its next upload."""
-        return member.handed_in_s + self._is_uploading(member) * self.run.links.upload_s(member)
+        if not self._is_uploading(member):
+            return member.handed_in_s
+        is_whole = self.run.survivors.carries_any(member)
+        size = cost(WHOLE_BITS) if is_whole else 1.0
+        return member.handed_in_s + size * self.run.links.upload_s(member)
 
     def _is_uploading(self, member: Member) -> bool:
         """Whether some of the finished learner's last work is still to arrive."""

@@ -41,8 +41,8 @@ from dd_lightning.protocol.messages import (
     RoundKey,
     Verdict,
 )
+from dd_lightning.protocol.recovery.latecomers import diluting, without_latecomers
 from dd_lightning.protocol.recovery.lineage import OUTDATED, Next
-from dd_lightning.protocol.recovery.survivors import without_latecomers
 from dd_lightning.protocol.room import Room
 from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
 from dd_lightning.protocol.safeguards.guard import FAULTS
@@ -74,8 +74,10 @@ class Rounds:
         self.quorum_times: dict[tuple[int, int], float | None] = {}  # of recent rounds
         self.missed_pulls: dict[RoundKey, dict[str, SentPull]] = {}  # of the same, by learner
         self.lost_work = LostWork(run)
-        self.merged_at: dict[int, int] = {}  # `Round.clock` of each fragment's last merge
-        self.opened_at: dict[int, int] = {}  # the same of its last round, merged or not
+        # `Round.clock` of each fragment's last merge. A resumed run counts from its checkpoint,
+        # since its learners train while the first round waits for the others.
+        self.merged_at = dict.fromkeys(range(len(run.versions)), run.clock.value)
+        self.opened_at = dict(self.merged_at)  # the same of its last round, merged or not
         self._recovered: set[int] = set()  # fragments whose last round was a re-anchor
         self._steps_s = (math.inf, 0.0)  # the fastest step and the head start, at the last opening
 
@@ -109,6 +111,9 @@ class Rounds:
             round_.others_by_s = answers_s + longest_answer_s(run, others)
         if run.links.adapts:
             round_.small = run.sizes.small
+        holders = {one.learner for one in asked if run.survivors.has_trained_on(one, fragment)}
+        if holders:
+            round_.latecomers = frozenset(round_.roster) - holders
         round_.grace_from_s = answers_s if answers_s > now else None
         for member in asked:
             if (at_s := asked_at(run, member, answers_s)) <= now:
@@ -274,7 +279,7 @@ class Rounds:
         """It counts for this round; a difference without a base here is asked for as values."""
         header = held.header
         assert isinstance(header, ContributionHeader)
-        if not self.run.lineage.may_enter(held):
+        if not self._may_enter(held):
             self._drop_outdated(held)
             self.strike(round_, member.learner, now)
             return
@@ -294,6 +299,16 @@ class Rounds:
         self.offers.exchanged(member, round_.fragment)
         member.given_up = 0
         self.close_if_ready(round_, now)
+
+    def _may_enter(self, held: Contribution) -> bool:
+        """Whether it is on the run's line. A learner's own work on weights that a re-anchor has
+        replaced is not, unless it has returned with that work, or was told to keep it."""
+        run, header, member = self.run, held.work, self.run.members[held.learner]
+        fragment = header.fragment
+        if header.bits and run.lineage.is_replaced(fragment, header.base):
+            is_kept = self.downloads.copies.keeps(member, fragment)
+            return is_kept or holding.is_as_joined(member, fragment)
+        return run.lineage.may_enter(held)
 
     def _drop_outdated(self, held: Contribution) -> None:
         """Leave out weights that are not on the run's line (`lineage.py`).
@@ -329,7 +344,7 @@ class Rounds:
     def _is_still_new(self, held: Contribution) -> bool:
         """Whether an early contribution still holds only unmerged tokens; else it is late."""
         header = held.header
-        if not self.run.lineage.may_enter(held):
+        if not self._may_enter(held):
             self._drop_outdated(held)
             return False
         account = self.run.accounts[held.incarnation]
@@ -422,7 +437,7 @@ class Rounds:
         run = self.run
         if run.is_held_back(round_):
             return
-        if not round_.last and run.survivors.has_to_hand_in(round_.fragment, round_.ordered()):
+        if not round_.last and run.survivors.lacks_source(round_.fragment, round_.ordered()):
             self._cancel(round_, now)
             return
         run.book.close(round_, now)
@@ -495,15 +510,23 @@ class Rounds:
 
         The first merge of a run that has lost its checkpoints is one in any case.
         """
+        for one in diluting(self.run, round_.ordered(), self._stretch(round_)):
+            self._take_out(round_, one)
+            if final := self.run.members[one.learner].finals.get(round_.fragment):
+                final.done = True  # handed in alone, its steps would come on top of the same ones
         held = round_.ordered()
         made = self.run.lineage.next(round_.fragment, held)
+        self.run.lineage.closed(held, made)
         round_.source = made.source
         round_.reanchor = made.source is not None or (round_.reanchor and made.number == 1)
         for one, is_taken in zip(held, made.takes, strict=True):
             if not is_taken:
-                given = round_.finals if round_.finals.get(one.learner) is one else None
-                self._drop_outdated((given or round_.contributions).pop(one.learner))
+                self._take_out(round_, one)
         return made
+
+    def _take_out(self, round_: Round, held: Contribution) -> None:
+        given = round_.finals if round_.finals.get(held.learner) is held else round_.contributions
+        self._drop_outdated(given.pop(held.learner))
 
     def pause_merges(self) -> bool:
         """Hand out no more merges; whether none is under way any more."""

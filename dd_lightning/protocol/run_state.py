@@ -111,6 +111,7 @@ class Round:
     source: Weights | None = None  # of a closed one, as in `lineage.Next`
     others_by_s: float | None = None  # until then, uploads in `bits` make no quorum by themselves
     small: frozenset[str] = frozenset()  # learners that make no quorum while a larger one is asked
+    latecomers: frozenset[str] = frozenset()  # the same, while one with a recovery's steps is asked
 
     @property
     def key(self) -> RoundKey:
@@ -143,12 +144,15 @@ class Round:
         """Whether as many as the quorum have contributed, or all who can."""
         if self.awaiting:
             return False
+        early = frozenset(() if self.others_by_s is None else self.bits)
         waits = self.reanchor or self.grace_from_s is not None
-        if self.others_by_s is not None and self.contributions.keys() <= self.bits.keys():
-            waits = waits or not self.unanswered.keys() <= self.bits.keys()
-        if self.small and self.contributions.keys() <= self.small:
-            waits = waits or not self.unanswered.keys() <= self.small
+        groups = (early, self.small, early | self.small, self.latecomers)
+        waits = waits or any(map(self._waits_beyond, groups))
         return self.complete or (not waits and len(self.contributions) >= self.quorum)
+
+    def _waits_beyond(self, learners: frozenset[str]) -> bool:
+        """Whether only these learners have contributed, and another one is still asked."""
+        return self.contributions.keys() <= learners and not self.unanswered.keys() <= learners
 
     @property
     def lacking_room(self) -> list[str]:
@@ -755,7 +759,7 @@ class RunState:
             "plan_done": self.is_plan_done,
             "reanchor": sorted(self.reanchor),
             **self.lineage.state(),
-            "gaps": self.shortfalls.state(),
+            **self.shortfalls.state(),
             "attendance": self.attendance.state(),
             "forgone_tokens": self.forgone_tokens,
             "missed_steps": dict(self.missed_steps),

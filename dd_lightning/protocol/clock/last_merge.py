@@ -9,6 +9,7 @@ from dd_lightning.protocol import holding
 from dd_lightning.protocol.clock.progress import RunProgress
 from dd_lightning.protocol.layout import first_transfer_s
 from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Member
+from dd_lightning.protocol.room import is_small
 from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import Round, RunState, SyncerPlugin
 
@@ -77,6 +78,8 @@ class LastMerge(SyncerPlugin):
         thin = sum(links.part(member).takes_turns for member in members)
         if 2 * thin > len(members) and link.up.allowance.share == link.down.allowance.share == 1:
             return False  # most of the last work is worth a wait of less than H steps
+        if any(run.survivors.has_trained_on(member, fragment) for fragment in member.finals):
+            return False
         withheld = holding.withheld_from(member)
         if any(run.survivors.is_needed(member, fragment, members) for fragment in withheld):
             return False
@@ -106,15 +109,15 @@ class LastMerge(SyncerPlugin):
             for member in finishing
         )
 
-    @staticmethod
-    def _owes(member: Member, round_: Round) -> bool:
+    def _owes(self, member: Member, round_: Round) -> bool:
         final = member.finals.get(round_.fragment)
         if round_.involves(member.learner) or not member.account.pending(round_.fragment):
             return False
         if final is not None and final.done:
             return False
         if final is None or final.pull is None:
-            return member.learner in round_.roster
+            has_left = is_small(self.run) or member.learner in round_.promised  # its pull
+            return has_left and member.learner in round_.roster
         return final.pull.round == round_.number
 
     def _answer_s(self, member: Member) -> float:

@@ -50,7 +50,7 @@ class Offers:
                 holding.change(member, fragment, Event.MISSED)
             elif held > newest or fragment in run.reanchor:
                 holding.change(member, fragment, Event.RETURNED)
-        run.survivors.weigh(member)
+        run.survivors.weigh(member, has_returned=True)
         for fragment in holding.withheld_from(member) if run.initialized else ():
             self._release_late(member, fragment)
 

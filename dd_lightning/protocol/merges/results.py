@@ -65,7 +65,10 @@ class Results:
             age = min(run.members[held.learner].step - held.work.step for held in used)
             before = run.lineage.contents(fragment)
             source = round_.source
-            run.lineage.merged(merge, used, max(before.step, run.progress - max(0, age)))
+            if merge.reanchor:
+                run.survivors.recovered(used)
+            step = max(before.step, run.progress - max(0, age))
+            run.lineage.merged(merge, used, step, run.links.stretch)
             run.shortfalls.merged(fragment, before.tokens, source)
             run.versions[fragment] = merge.version
             run.made_by[fragment] = key

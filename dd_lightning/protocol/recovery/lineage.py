@@ -77,7 +77,7 @@ class _Line:
     shared: int = 0  # at most so many tokens are also in weights from before this start
     step: int = 0  # of the run, when the newest version's contributions were copied
     is_as_restored: bool = True  # this start of the syncer has not merged it yet
-    is_taken: bool = False  # it has been re-anchored in this start
+    replaced_at: int = 0  # the number of its last re-anchor in this start; 0: none
     rivals: set[Version] = field(default_factory=set)  # weights on these may replace merged work
 
 
@@ -88,6 +88,7 @@ class Lineage:
         self._epoch = epoch
         self._sync_every = sync_every
         self._taken: set[int] = set()  # earlier starts whose weights a re-anchor has built on
+        self._was_taken: dict[str, bool] = {}  # by the first re-anchor that had the survivor
         self._lines = [_Line(version, (0, max(0, version[1] - MOST_LAG))) for version in versions]
 
     def begin_at(self, step: int) -> None:
@@ -168,11 +169,13 @@ class Lineage:
         """
         return weights.version[0] in self._taken
 
-    def challenge(self, held: Mapping[int, Weights], round_tokens: float) -> bool:
+    def challenge(
+        self, held: Mapping[int, Weights], round_tokens: float, is_source: bool = False
+    ) -> bool:
         """Let a learner's fragments replace merged work, if they hold clearly more tokens.
 
         They are judged together, since fragments of two lines would not form a model. Returns
-        whether any of them is a new rival.
+        whether any of them is a new rival. `is_source` is as in `survivors.py`.
         """
         trained = merged = 0.0  # its surplus in all tokens, and in those that were merged once
         for fragment, weights in held.items():
@@ -185,24 +188,44 @@ class Lineage:
             held = {
                 fragment: weights
                 for fragment, weights in held.items()
-                if self._completes(fragment, weights, round_tokens)
+                if self._completes(fragment, weights, round_tokens, is_source)
             }
         new = [p for p, weights in held.items() if weights.version not in self._lines[p].rivals]
         for fragment in new:
             self._lines[fragment].rivals.add(held[fragment].version)
         return bool(new)
 
-    def _completes(self, fragment: int, weights: Weights, round_tokens: float) -> bool:
+    def _completes(
+        self, fragment: int, weights: Weights, round_tokens: float, is_source: bool
+    ) -> bool:
         """Return whether the fragment has gone on without these weights, unlike the others."""
         line = self._lines[fragment]
         is_richer = weights.tokens > line.tokens + NEAR * round_tokens
-        return self.is_chosen(weights) and is_richer and not (line.is_as_restored or line.is_taken)
+        has_gone_on = not line.is_as_restored and (is_source or not line.replaced_at)
+        return self.is_chosen(weights) and is_richer and has_gone_on
 
     def may_enter(self, upload: Contribution) -> bool:
         """Return whether a contribution can be merged."""
         fragment = upload.header.fragment
         weights = self._uploaded(upload)
         return self.admits(fragment, weights) or self.leads(fragment, weights)
+
+    def is_just_recovered(self, fragment: int) -> bool:
+        """Return whether a re-anchor has made the fragment's newest version."""
+        line = self._lines[fragment]
+        return 0 < line.replaced_at == line.newest[1]
+
+    def as_restored(self) -> set[int]:
+        """Return the fragments that this start of the syncer has not merged yet."""
+        return {fragment for fragment, line in enumerate(self._lines) if line.is_as_restored}
+
+    def is_replaced(self, fragment: int, version: Version) -> bool:
+        """Return whether a re-anchor has put other weights in the place of this version."""
+        return version < (self._epoch, self._lines[fragment].replaced_at)
+
+    def richest(self, uploads: Sequence[Contribution]) -> Contribution:
+        """Return the contribution whose weights hold the most tokens."""
+        return max(uploads, key=lambda upload: self._uploaded(upload).tokens)
 
     def next(self, fragment: int, uploads: Sequence[Contribution]) -> Next:
         """Decide the merge of these contributions, so that it contains the most tokens."""
@@ -211,23 +234,50 @@ class Lineage:
         admitted = tuple(self.admits(fragment, held) for held in given)
         leaders = [held for held in given if self.leads(fragment, held)]
         if best := max(leaders, key=lambda held: (held.tokens, held.version), default=None):
-            epoch, number = best.version
-            takes = tuple(e == epoch and abs(n - number) <= MOST_LAG for (e, n), *_ in given)
+            takes = tuple(self._goes_with(best, upload) for upload in uploads)
             own = list(zip((held.own for held in given), takes, admitted, strict=True))
             brought = sum(tokens for tokens, is_taken, _ in own if is_taken)
             dropped = sum(tokens for tokens, is_taken, fits in own if fits and not is_taken)
             if best.inherited + brought > line.tokens + (0 if self.is_chosen(best) else dropped):
-                number = max(line.newest[1] + 1, number + best.steps // self._sync_every) + 1
+                number = (
+                    max(line.newest[1] + 1, best.version[1] + best.steps // self._sync_every) + 1
+                )
                 return Next(number, number, best, takes, not self._continues(fragment, best))
         floor = max(line.oldest[1], line.newest[1] - MOST_LAG)
         return Next(line.newest[1] + 1, floor, None, admitted)
 
-    def merged(self, merge: Merge, used: Sequence[Contribution], step: int) -> None:
-        """Add the version that was made of these contributions, which are of the run's `step`."""
+    def _goes_with(self, best: Weights, upload: Contribution) -> bool:
+        """Return whether a re-anchor averages this contribution with the leading weights.
+
+        A site that has lost the syncer before the others lacks their last merges. It is taken if it
+        brings more than it lacks, and then in all fragments alike.
+        """
+        held = self._uploaded(upload)
+        if held.version[0] != best.version[0]:
+            return False
+        if abs(held.version[1] - best.version[1]) <= MOST_LAG:
+            return True
+        brings_more = held.own > best.inherited - held.inherited
+        return held.version[0] < self._epoch and self._was_taken.get(upload.learner, brings_more)
+
+    def closed(self, uploads: Sequence[Contribution], made: Next) -> None:
+        """Note whose weights a round has taken, once it has closed with these contributions."""
+        if made.source is not None:
+            for upload, is_taken in zip(uploads, made.takes, strict=True):
+                if upload.work.base[0] == made.source.version[0] < self._epoch:
+                    self._was_taken.setdefault(upload.learner, is_taken)
+
+    def merged(
+        self, merge: Merge, used: Sequence[Contribution], step: int, stretch: float = 1.0
+    ) -> None:
+        """Add the version that was made of these contributions, which are of the run's `step`.
+
+        Rounds are `stretch` times rarer than planned.
+        """
         line = self._lines[merge.fragment]
         given = list(map(self._uploaded, used))
         inherited = max(held.inherited for held in given)
-        usual = self._sync_every * merge.stretch
+        usual = self._sync_every * stretch
         long = max(int(held.own * (1 - FAR * usual / held.steps)) for held in given)
         is_replaced = merge.version[1] > line.newest[1] + 1  # by leading weights
         kept = min(line.tokens, inherited) if is_replaced else line.tokens
@@ -242,7 +292,7 @@ class Lineage:
             line.oldest = merge.version
             line.shared = inherited
             line.rivals = set()
-            line.is_taken = True
+            line.replaced_at = merge.version[1]
             self._taken |= {held.version[0] for held in given} - {self._epoch}
 
     # ------------------------------------------------------------------ checkpoints

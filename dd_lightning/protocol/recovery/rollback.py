@@ -20,6 +20,7 @@ GO_ON = (
     "joins",
     "slots",
     "positions",
+    "slots_behind",
     "accounts",
     "past",
     "training",

@@ -75,6 +75,8 @@ class Shortfalls:
         self._saved_step = 0  # of the checkpoint
         self._repeating: dict[str, None] = run.by_learner({})  # whose data may repeat
         self._has_later_merges = False  # than the checkpoint
+        # data slots whose position is older than the weights, each with the step of that position
+        self._behind: dict[int, int] = {}
 
     def _claim(self, fragment: int) -> Claim:
         tokens, step = self.run.lineage.contents(fragment)
@@ -207,7 +209,11 @@ class Shortfalls:
 
     def resumes_data(self, member: Member) -> None:
         """Note that a new process takes its position in the data from the checkpoint."""
-        self._repeating[member.learner] = None
+        if member.data_slot in self._behind:
+            saved = self._behind[member.data_slot]
+            self.run.note(DATA_REPEATS.format(learner=member.learner, saved=saved))
+        else:
+            self._repeating[member.learner] = None
 
     def merged(self, fragment: int, before: int, source: Weights | None) -> None:
         """Take a merge of a fragment that had `before` tokens.
@@ -235,6 +241,8 @@ class Shortfalls:
                 run.end_problem(f"given up {learner}", f"what {learner} had given up is recovered")
         if source is not None and source.inherited > before and not self._has_later_merges:
             self._has_later_merges = True
+            for slot in range(run.config.num_data_slots):
+                self._behind.setdefault(slot, self._saved_step)
             for member in run.live:  # it may have begun under a start that has left no checkpoint
                 if min((start for start, _ in member.join.versions), default=0) > source.version[0]:
                     run.note(DATA_MAY_REPEAT.format(learner=member.learner))
@@ -286,6 +294,8 @@ class Shortfalls:
         run = self.run
         oldest = run.progress - (NEAR + 1) * run.config.algorithm.sync_every
         fragments = self._recovered | run.reanchor
+        if run.resumed:  # its learners train on while the first round waits for the others
+            fragments |= run.lineage.as_restored()
         is_slow = any(run.lineage.contents(fragment).step < oldest for fragment in fragments)
         return is_slow or any(claim.reached > claim.step for claim in self._claims.values())
 
@@ -301,9 +311,13 @@ class Shortfalls:
         is_mixed = max(steps) - min(steps) >= self._usual_steps
         return {"progress": min(steps), "is_mixed": is_mixed, "fragment_steps": steps}
 
-    def state(self) -> list[list[int]]:
-        """Return the lost steps and their tokens as plain values for a checkpoint."""
-        return [[fragment, *lost] for fragment, lost in sorted(self._lost.items())]
+    def state(self) -> dict[str, list[list[int]]]:
+        """Return the lost steps with their tokens, and the slots whose data would repeat."""
+        unheard = sorted(self._behind.keys() - self.run.positions.confirmed)
+        return {
+            "gaps": [[fragment, *lost] for fragment, lost in sorted(self._lost.items())],
+            "slots_behind": [[slot, self._behind[slot]] for slot in unheard],
+        }
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Begin with the core's state in a checkpoint, once the run has taken it over."""
@@ -314,3 +328,4 @@ class Shortfalls:
             self._lost[fragment] = (step, reached, amount)
         self._recovered = set(range(len(state.get("fragment_steps", ()))))
         self._saved_step = run.progress
+        self._behind = dict(state.get("slots_behind", ()))

@@ -2,21 +2,25 @@
 
 A *survivor* is a learner that has trained through an outage, and holds those weights in its memory
 or in its own checkpoint. `lineage.py` has the rules by which weights are compared.
+
+A recovery takes one fragment after the other, which lasts long over a thin link. So that all get
+the same training, the survivor with the richest weights in a recovery merge becomes a *source*. No
+other fragment is then merged without its weights, or without weights that are nearly as rich.
 """
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Protocol
 
 from dd_lightning.errors import some_names
 from dd_lightning.protocol import holding
+from dd_lightning.protocol.accounts import DataPositions
 from dd_lightning.protocol.bandwidth.links import Links
 from dd_lightning.protocol.clock.sizes import SizedRun, Sizes
 from dd_lightning.protocol.members import FINISHING, GONE, TRAINING, Member
-from dd_lightning.protocol.messages import Contribution, Join
+from dd_lightning.protocol.messages import Contribution, Join, RoundKey
 from dd_lightning.protocol.recovery.lineage import FAR, MARGIN, NEAR, Lineage, Weights
 
 MOST_MISSES = 4  # rounds in a row that wait in vain for a survivor, before it is given up
@@ -34,8 +38,11 @@ class RestartedRun(SizedRun, Protocol):
 
     links: Links
     lineage: Lineage
+    survivors: Survivors
     sizes: Sizes
     merges: int
+    made_by: list[RoundKey]
+    positions: DataPositions
     reanchor: set[int]
     joins: dict[str, int]
     warned: dict[str, str]
@@ -54,35 +61,6 @@ def round_tokens(run: RestartedRun, member: Member | None = None) -> float:
     return batch * run.config.algorithm.sync_every * run.links.stretch
 
 
-def without_latecomers(
-    run: RestartedRun, members: Sequence[Member], fragment: int, passed_steps: int
-) -> Sequence[Member]:
-    """Leave out the learners that have missed many of the steps since the fragment's last round.
-
-    After a slow recovery or a stall, one round brings the work of many. If most of that work is
-    behind a thin link, a latecomer would close the round before it arrives, or average it away. No
-    later round makes up for that, since it shortens an upload to the work of one round.
-    """
-    links = run.links
-    most_missed = FAR * run.config.algorithm.sync_every * links.stretch
-    if passed_steps <= most_missed or fragment in run.reanchor:
-        return members
-    steps = {}  # how many of the passed steps each learner's unmerged work spans
-    tokens = {}  # its tokens in that span
-    for member in members:
-        batch = run.sizes.batch_of(member)
-        per_step = batch * links.step_s / (member.steps.value or math.inf)
-        pending = 0 if links.is_stale(member, fragment) else member.account.pending(fragment)
-        tokens[member.learner] = min(pending, passed_steps * per_step)
-        steps[member.learner] = tokens[member.learner] / (per_step or math.inf)
-    holder = max(members, key=lambda member: tokens[member.learner], default=None)
-    if holder is None or not links.part(holder).bits:
-        return members
-    least = steps[holder.learner] - most_missed
-    others = [member for member in members if steps[member.learner] >= least]
-    return others if len(others) >= run.config.quorum else members
-
-
 class Survivors:
     """Knows who holds training that the global weights lack.
 
@@ -99,6 +77,7 @@ class Survivors:
         self.may_wait = True
         self.has_new_rival = self.is_keeping = False
         self._returned_s: dict[str, float] = run.by_learner({})  # each survivor's first return
+        self._sources: dict[str, None] = run.by_learner({})
 
     @property
     def holds_merges(self) -> bool:
@@ -108,7 +87,31 @@ class Survivors:
         """Return whether the learner's weights are to replace the global fragment."""
         if not holding.is_withheld(member, fragment) or member.given_up >= MOST_MISSES:
             return False
-        return self.run.lineage.leads(fragment, self.run.lineage.held_by(member, fragment))
+        held = self.run.lineage.held_by(member, fragment)
+        return self.run.lineage.leads(fragment, held) and not self._is_matched(fragment, held)
+
+    def _is_matched(self, fragment: int, held: Weights) -> bool:
+        """Return whether the fragment was recovered from weights that were about as rich.
+
+        A survivor trains on while they travel. So does their learner, and uploads that next.
+        """
+        run = self.run
+        if not run.lineage.is_replaced(fragment, (run.epoch, 0)) or held.version[0] == run.epoch:
+            return False
+        coming = max((self.since_version(peer, fragment) for peer in run.live), default=0)
+        return held.tokens <= run.lineage.contents(fragment).tokens + coming + round_tokens(run)
+
+    def since_version(self, member: Member, fragment: int) -> int:
+        """Return the learner's tokens since its upload to the newest version; 0 without one."""
+        is_in = member.account.merged_upto[fragment] == self.run.made_by[fragment]
+        return member.account.pending(fragment) if is_in else 0
+
+    def has_trained_on(self, member: Member, fragment: int) -> bool:
+        """Return whether the learner holds the many steps for which a recovery merge has lasted."""
+        run = self.run
+        if not run.lineage.is_just_recovered(fragment):
+            return False
+        return self.since_version(member, fragment) > NEAR * round_tokens(run, member)
 
     def carries_any(self, member: Member) -> bool:
         return any(self.carries(member, fragment) for fragment in holding.withheld_from(member))
@@ -125,9 +128,11 @@ class Survivors:
         held = lineage.held_by(member, fragment)
         if lineage.is_chosen(held):
             members = [peer for peer in members if peer.versions[fragment][0] == held.version[0]]
-        least = newest + (held.tokens - newest) / MARGIN
-        least -= FAR * round_tokens(self.run, member)
-        return [member for member in members if lineage.held_by(member, fragment).tokens >= least]
+        if member.learner in self._sources:
+            least = held.tokens - NEAR * round_tokens(self.run, member)
+        else:
+            least = newest + (held.tokens - newest) / MARGIN - FAR * round_tokens(self.run, member)
+        return [peer for peer in members if lineage.held_by(peer, fragment).tokens >= least]
 
     def is_needed(self, member: Member, fragment: int, members: Sequence[Member]) -> bool:
         """Return whether the learner carries training that no much faster links could upload."""
@@ -135,22 +140,37 @@ class Survivors:
             return False
         return not self.run.links.holds_up(member, self.equals(member, fragment, members))
 
-    def has_to_hand_in(self, fragment: int, uploads: Sequence[Contribution]) -> bool:
-        """Return whether a recovery would end half done if these were merged before the last ones.
+    def recovered(self, uploads: Sequence[Contribution]) -> None:
+        """Note the source of a recovery merge, before `Lineage` has its new version."""
+        self._sources[self.run.lineage.richest(uploads).learner] = None
 
-        That is so if a survivor has made its last step while its upload was under way.
-        """
-        lineage = self.run.lineage
-        starts = {upload.work.base[0] for upload in uploads}
+    def lacks_source(self, fragment: int, uploads: Sequence[Contribution]) -> bool:
+        """Return whether a merge of these uploads would leave a recovery half done."""
+        run = self.run
+        given = [run.members[upload.learner] for upload in uploads]
+        for member in run.in_state(FINISHING):
+            is_left_out = all(peer is not member for peer in given) and not member.released
+            if is_left_out and self.has_trained_on(member, fragment):
+                return True
         return any(
-            self.carries(member, fragment)
-            and lineage.is_chosen(lineage.held_by(member, fragment))
-            and member.versions[fragment][0] not in starts
-            for member in self.run.in_state(FINISHING)
-            if not member.released
+            self._is_owed(member, fragment) and not self.equals(member, fragment, given)
+            for member in run.in_state(TRAINING, FINISHING)
         )
 
-    def weigh(self, member: Member) -> None:
+    def _is_owed(self, member: Member, fragment: int) -> bool:
+        """Return whether the recovery has begun with weights such as this learner's.
+
+        A finished learner stands in for a source of the same start, since no later round would.
+        """
+        if member.released or not self.carries(member, fragment):
+            return False
+        lineage = self.run.lineage
+        stands_in = member.state == FINISHING and lineage.is_chosen(
+            lineage.held_by(member, fragment)
+        )
+        return member.learner in self._sources or stands_in
+
+    def weigh(self, member: Member, has_returned: bool = False) -> None:
         """Decide whether the weights with which the learner has returned may replace merged work.
 
         Without a restart, that takes a run whose clock has waited for the learner's tokens.
@@ -164,8 +184,10 @@ class Survivors:
         is_late = not all(self.fits(member, fragment) for fragment in by_start[run.epoch])
         if not (is_late and run.config.algorithm.shares_clock):
             del by_start[run.epoch]
+        # While a source is here, `lacks_source` sees to it that no fragment goes on without it.
+        is_source = has_returned and member.learner in self._sources
         for held in by_start.values():
-            self.has_new_rival |= run.lineage.challenge(held, round_tokens(run, member))
+            self.has_new_rival |= run.lineage.challenge(held, round_tokens(run, member), is_source)
 
     def is_worth_resuming(self, saved: Join) -> bool:
         """Return whether a checkpoint's weights hold clearly more tokens than the global ones."""

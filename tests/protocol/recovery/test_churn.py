@@ -300,6 +300,7 @@ def test_a_run_whose_syncer_crashes_while_it_stops_goes_on_to_its_end():
 
 ONCE_FAILED = [1798941579, 1798962562, 1798976107, 1798976110, 1798976114]
 ONCE_FAILED += [1798989552, 1798989557, 1798989567, 1799032610, 1799040000]
+ONCE_FAILED += [1798962549, 1798989562]
 
 
 def play(seed, monkeypatch, **size):
@@ -315,15 +316,6 @@ def play(seed, monkeypatch, **size):
 @pytest.mark.timeout(600)
 @each_seed(quick=2, slow=3, once_failed=ONCE_FAILED)
 def test_drawn_fleets(seed, monkeypatch):
-    play(seed, monkeypatch)
-
-
-@pytest.mark.slow
-@pytest.mark.xfail(raises=AssertionError, strict=True, reason="a known fault of the recovery")
-@pytest.mark.parametrize(
-    "seed", [1798962549, 1798989562], ids=["the last merge leaves it out", "several survivors"]
-)
-def test_a_recovery_over_thin_links_until_the_end_leaves_even_fragments(seed, monkeypatch):
     play(seed, monkeypatch)
 
 

@@ -1,0 +1,81 @@
+"""Keeps a merge that brings the work of many rounds from being averaged away.
+
+Such a merge follows an outage, a slow recovery or a stall. A *latecomer* has missed many of its
+steps. The average would lack a part of them, and no later round makes up for that. Who is late
+differs from one fragment to the next, so the fragments would end with different training.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.messages import Contribution
+from dd_lightning.protocol.recovery.lineage import FAR
+from dd_lightning.protocol.recovery.survivors import RestartedRun
+
+
+def _most_missed(run: RestartedRun) -> float:
+    return FAR * run.config.algorithm.sync_every * run.links.stretch
+
+
+def without_latecomers(
+    run: RestartedRun, members: Sequence[Member], fragment: int, passed_steps: int
+) -> Sequence[Member]:
+    """Return the learners that a round asks, so many steps after the fragment's last one.
+
+    If most of the work is behind a thin link, a latecomer would close the round before it arrives.
+    """
+    links = run.links
+    most_missed = _most_missed(run)
+    if passed_steps <= most_missed or fragment in run.reanchor:
+        return members
+    steps = {}  # how many of the passed steps each learner's unmerged work spans
+    tokens = {}  # its tokens in that span
+    for member in members:
+        batch = run.sizes.batch_of(member)
+        per_step = batch * links.step_s / (member.steps.value or math.inf)
+        is_replaced = run.lineage.is_replaced(fragment, member.versions[fragment])
+        is_void = is_replaced or links.is_stale(member, fragment)
+        pending = member.account.pending(fragment)
+        if is_void:
+            pending = run.survivors.since_version(member, fragment)
+        tokens[member.learner] = min(pending, passed_steps * per_step)
+        steps[member.learner] = tokens[member.learner] / (per_step or math.inf)
+    holder = max(members, key=lambda member: tokens[member.learner], default=None)
+    if holder is None or not links.part(holder).bits:
+        return members
+    least = steps[holder.learner] - most_missed
+    others = [member for member in members if steps[member.learner] >= least]
+    return others if len(others) >= run.config.quorum else members
+
+
+def diluting(
+    run: RestartedRun, uploads: Sequence[Contribution], stretch: float
+) -> list[Contribution]:
+    """Return the latecomers' uploads to a closing round, which spans `stretch` planned ones.
+
+    A recovery over good links keeps them: it is soon over, so all fragments get the same average.
+    """
+    fragment = uploads[0].work.fragment
+    is_recovery = fragment in run.reanchor or run.lineage.next(fragment, uploads).source is not None
+    most_missed = _most_missed(run)
+    passed_steps = stretch * run.config.algorithm.sync_every
+    if not run.links.adapts or not (is_recovery or passed_steps > most_missed):
+        return []
+    if is_recovery and not any(map(run.links.is_overloaded, run.live)):
+        return []
+
+    def reach(upload: Contribution) -> float:
+        """Return how far the upload takes the fragment, in the run's steps."""
+        step_s = run.members[upload.learner].steps.value
+        run_step_s = run.links.step_s
+        steps = upload.work.steps * (step_s / run_step_s if step_s and run_step_s else 1.0)
+        if not is_recovery:
+            return min(steps, passed_steps)
+        return steps + (upload.contents or run.lineage.contents(fragment)).step
+
+    least = reach(run.lineage.richest(uploads)) - most_missed
+    late = [upload for upload in uploads if reach(upload) < least]
+    return late if len(uploads) - len(late) >= run.config.quorum else []
