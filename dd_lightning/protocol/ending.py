@@ -368,7 +368,8 @@ class RunEnding:
 
     def _name_lost_work(self, member: Member) -> None:
         """Warn if some fragment lacks more of the learner's last steps than is usual."""
-        run, steps = self.run, max(map(member.unmerged_steps, member.finals), default=0)
+        owed = [fragment for fragment, final in member.finals.items() if not final.is_outdone]
+        run, steps = self.run, max(map(member.unmerged_steps, owed), default=0)
         turn = run.config.algorithm.sync_every / run.links.of(member).up.allowance.share
         if steps > USUAL_TURNS * turn * run.links.stretch:
             member.lost_steps = steps

@@ -98,6 +98,7 @@ class Final:
     needs_values: bool = False  # a difference has come whose base is not kept
     done: bool = False  # it holds nothing of it any more
     was_dropped: bool = False  # it was asked for, and then not waited for
+    is_outdone: bool = False  # the merge took longer work of the same time instead
 
 
 @dataclass(slots=True)

@@ -513,7 +513,8 @@ class Rounds:
         for one in diluting(self.run, round_.ordered(), self._stretch(round_)):
             self._take_out(round_, one)
             if final := self.run.members[one.learner].finals.get(round_.fragment):
-                final.done = True  # handed in alone, its steps would come on top of the same ones
+                # Handed in alone, its steps would come on top of the same ones.
+                final.done = final.is_outdone = True
         held = round_.ordered()
         made = self.run.lineage.next(round_.fragment, held)
         self.run.lineage.closed(held, made)

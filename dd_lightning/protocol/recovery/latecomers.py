@@ -12,8 +12,10 @@ from collections.abc import Sequence
 
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Contribution
-from dd_lightning.protocol.recovery.lineage import FAR
+from dd_lightning.protocol.recovery.lineage import FAR, NEAR
 from dd_lightning.protocol.recovery.survivors import RestartedRun
+
+MOST_MISSED_SHARE = 0.2  # of a long merge's steps: pauses and uneven speeds explain as much
 
 
 def _most_missed(run: RestartedRun) -> float:
@@ -60,22 +62,26 @@ def diluting(
     """
     fragment = uploads[0].work.fragment
     is_recovery = fragment in run.reanchor or run.lineage.next(fragment, uploads).source is not None
-    most_missed = _most_missed(run)
     passed_steps = stretch * run.config.algorithm.sync_every
-    if not run.links.adapts or not (is_recovery or passed_steps > most_missed):
+    if not run.links.adapts or not (is_recovery or passed_steps > _most_missed(run)):
         return []
     if is_recovery and not any(map(run.links.is_overloaded, run.live)):
         return []
 
-    def reach(upload: Contribution) -> float:
-        """Return how far the upload takes the fragment, in the run's steps."""
+    def steps_of(upload: Contribution) -> float:
+        """Return for how many of the run's steps the upload's learner has trained."""
         step_s = run.members[upload.learner].steps.value
         run_step_s = run.links.step_s
         steps = upload.work.steps * (step_s / run_step_s if step_s and run_step_s else 1.0)
-        if not is_recovery:
-            return min(steps, passed_steps)
-        return steps + (upload.contents or run.lineage.contents(fragment)).step
+        return steps if is_recovery else min(steps, passed_steps)
 
-    least = reach(run.lineage.richest(uploads)) - most_missed
+    def reach(upload: Contribution) -> float:
+        """Return the step to which the upload takes the fragment."""
+        base = (is_recovery and upload.contents) or run.lineage.contents(fragment)
+        return base.step + steps_of(upload)
+
+    richest = run.lineage.richest(uploads)
+    usual = NEAR * run.config.algorithm.sync_every * run.links.stretch
+    least = reach(richest) - max(usual, MOST_MISSED_SHARE * steps_of(richest))
     late = [upload for upload in uploads if reach(upload) < least]
     return late if len(uploads) - len(late) >= run.config.quorum else []
