@@ -55,7 +55,7 @@ class Admission:
 
     def join(self, session: str, message: Join, now: float, peer_address: str) -> Member | None:
         """Admit, repeat the answer, or refuse. The member, if this is a new one."""
-        self.run.first_join_s = min(self.run.first_join_s, now)
+        self.run.arrivals.first_join_s = min(self.run.arrivals.first_join_s, now)
         if message.asks_slot:
             self._slots.promise(session, message, now)
             return None
@@ -66,7 +66,7 @@ class Admission:
                 self._answer_again(holder, session, now)
             return None
         if self._is_ahead(message) and message.started <= self.run.start.began_ms:
-            self.run.learners_epoch = message.epoch  # the next start answers it
+            self.run.history.learners_epoch = message.epoch  # the next start answers it
             return None
         if reason := self._wrong_syncer(message):
             self._refuse(session, message, reason, now, redial=True)
@@ -84,10 +84,10 @@ class Admission:
             # The holder may be dead already; by the end of its lease we know.
             self._refuse(session, message, reason, now, retry_s=self.run.config.timeouts.lease)
             return None
-        if message.learner not in self.run.slots and not self._slots.give(message, now):
+        if message.learner not in self.run.arrivals.slots and not self._slots.give(message, now):
             reason = (
                 f"all {self.run.config.num_data_slots} data slots are taken "
-                f"({', '.join(sorted(self.run.slots))}); raise algorithm.max_learners"
+                f"({', '.join(sorted(self.run.arrivals.slots))}); raise algorithm.max_learners"
             )
             self._refuse(session, message, reason, now, retry_s=self._slots.retry_s(now))
             return None
@@ -98,9 +98,9 @@ class Admission:
 
     def _answer_again(self, holder: Member, session: str, now: float) -> None:
         """The answer to this join was lost: the same generation, on the new connection."""
-        self.run.sessions.pop(holder.session, None)
+        self.run.arrivals.sessions.pop(holder.session, None)
         holder.session, holder.reported_s = session, now
-        self.run.sessions[session] = (holder.learner, holder.generation)
+        self.run.arrivals.sessions[session] = (holder.learner, holder.generation)
         self._welcome(holder)
 
     def _is_ahead(self, message: Join) -> bool:
@@ -175,8 +175,8 @@ class Admission:
                 "joined under this id since, so this one is over, and what it had not uploaded "
                 "is lost. Start it anew, with takeover=true, if it is to replace that one"
             )
-        is_from_scratch = (run.initialized or run.initial_from) and not run.first_step
-        is_new = message.learner not in run.generations
+        is_from_scratch = (run.initialized or run.first_weights.learner) and not run.first_step
+        is_new = message.learner not in run.arrivals.generations
         if is_from_scratch and is_new and message.continued_at > run.progress:
             return BEGUN_WITHOUT.format(step=message.continued_at)
         if run.layout is None:
@@ -197,8 +197,8 @@ class Admission:
         """Whether another process has joined under the id after this one was admitted last. Its
         losses are booked, and it must not come back by itself: two processes with takeover=true
         would displace each other for ever."""
-        latest = self.run.generations.get(message.learner, 0)
-        known = self.run.accounts.get(message.incarnation)
+        latest = self.run.arrivals.generations.get(message.learner, 0)
+        known = self.run.tokens.accounts.get(message.incarnation)
         if known is not None:
             return known.generation < latest
         return 0 < message.generation <= latest  # its account is folded, or of an undone epoch
@@ -213,7 +213,7 @@ class Admission:
         redial: bool = False,
     ) -> None:
         """`retry_s`: joining again may help for so long. `redial`: another syncer may take it."""
-        self.run.refusals += 1
+        self.run.notices.refusals += 1
         self.run.attendance.explain(message.learner, REFUSED, reason)
         self.refused.tick(now)
         minutes, learner = self.refused.minutes, message.learner
@@ -253,15 +253,17 @@ class Admission:
             self._learn_from(message)
         continues = holds_work and not undone and len(message.versions) == len(run.versions)
         account = self._account(message, carries_on=resume is not None)
-        for other in run.accounts.values():
+        for other in run.tokens.accounts.values():
             if other.learner == learner and other.incarnation != message.incarnation:
                 other.ended = other.ended or "dead"
-        run.joins[learner] = run.joins.get(learner, run.generations.get(learner, 0)) + 1
-        generation = run.generations.get(learner, run.forgotten_generation) + 1
-        run.generations[learner] = generation
+        run.arrivals.joins[learner] = (
+            run.arrivals.joins.get(learner, run.arrivals.generations.get(learner, 0)) + 1
+        )
+        generation = run.arrivals.generations.get(learner, run.arrivals.forgotten_generation) + 1
+        run.arrivals.generations[learner] = generation
         account.generation = generation
-        run.accounts[message.incarnation] = account
-        slot = run.slots[learner]
+        run.tokens.accounts[message.incarnation] = account
+        slot = run.arrivals.slots[learner]
         member = Member(
             learner,
             generation,
@@ -279,7 +281,7 @@ class Admission:
             outbox=FragmentOffers(arrived=dict(enumerate(message.received))),
         )
         resumes = member.welcome["resumes"] = message.saved is not None and message.continues
-        is_behind = run.resumed and not message.generation and not resumes
+        is_behind = run.history.resumed and not message.generation and not resumes
         if is_behind and slot not in run.positions.confirmed:
             run.shortfalls.resumes_data(member)
         member.data_position, begins_at = run.positions.admit(
@@ -299,16 +301,16 @@ class Admission:
             if done[1] < len(run.versions):
                 run.record_apply(member, message.generation, done, incarnation=message.incarnation)
         run.members[learner] = member
-        run.sessions[session] = (learner, generation)
+        run.arrivals.sessions[session] = (learner, generation)
         run.attendance.joined(learner, is_new_process=not same_process)
-        run.lost_at.pop(learner, None)
-        run.ever_joined = True
-        had_rested, run.rests_since_s = run.rests_since_s is not None, None
-        is_too_late = self.progress.ends(member) and learner not in run.finished_learners
+        run.exits.lost_at.pop(learner, None)
+        run.arrivals.ever_joined = True
+        had_rested, run.exits.rests_since_s = run.exits.rests_since_s is not None, None
+        is_too_late = self.progress.ends(member) and learner not in run.exits.finished
         if had_rested and not is_too_late:
-            run.is_plan_done = False
-            run.begins_anew, run.finished_learners = run.finished_learners, set()
-            if learner in run.begins_anew:
+            run.exits.is_plan_done = False
+            run.exits.begins_anew, run.exits.finished = run.exits.finished, set()
+            if learner in run.exits.begins_anew:
                 self.progress.begin_anew(message.step + message.start_step)
         if resume is not None:
             resume(member)
@@ -317,15 +319,18 @@ class Admission:
         # its connection broke while it waited for all of Θ
         member.reload |= bool(message.generation and message.odometer and not message.continues)
         if message.state_from == "checkpoint" and resume is None:  # its optimizer may be spoilt
-            member.reload |= message.state_epoch < run.rollback_epoch
+            member.reload |= message.state_epoch < run.history.rollback_epoch
         if undone:  # it lived on beside a restore of the run to an earlier state
             member.reload = True
-            for fragment in range(len(run.versions)):
+            # One that has come with its part of a cut counts its tokens from zero instead.
+            for fragment in range(len(run.versions)) if holds_work else ():
                 account.advance(fragment, message.odometer, "rollback", run.book_loss)
         if not member.reload and resume is None:
             run.shortfalls.joined(member)
             is_interrupted = not message.continues and message.epoch != run.epoch
-            is_saved_undone = message.state_epoch < run.lineage_epoch or self._is_undone(message)
+            is_saved_undone = message.state_epoch < run.history.lineage_epoch or self._is_undone(
+                message
+            )
             if is_interrupted and not is_saved_undone:
                 run.shortfalls.gave_up(member)
         member.start_step = max(self._start_step(member), message.continued_at or run.first_step)
@@ -378,7 +383,7 @@ class Admission:
             return join
         held = structs.asdict(saved) | {"odometer": saved.odometer, "epoch": join.state_epoch}
         living = structs.replace(join, continues=True, **held)
-        known = run.accounts.get(join.incarnation)
+        known = run.tokens.accounts.get(join.incarnation)
         if known is not None and known.odometer:  # it has missed its welcome
             return living
         if self._is_undone(living):
@@ -391,8 +396,8 @@ class Admission:
         # By its weights too: it may have lost its connection between a welcome and the reload.
         held_epoch = min([join.epoch, *(epoch for epoch, _ in join.versions)])
         # The start numbers of an older backup that was rolled back are below the learners'.
-        missed_rollback = join.rollbacks is not None and join.rollbacks < self.run.rollbacks
-        return missed_rollback or held_epoch < self.run.lineage_epoch
+        missed_rollback = join.rollbacks is not None and join.rollbacks < self.run.history.rollbacks
+        return missed_rollback or held_epoch < self.run.history.lineage_epoch
 
     def _learn_from(self, join: Join) -> None:
         """Take what a learner knows of the time after this syncer's checkpoint."""
@@ -400,13 +405,13 @@ class Admission:
         pairs = zip(join.contents, newest, strict=False)
         if not run.started and any(its and its.tokens >= ours.tokens for its, ours in pairs):
             run.sizes.learn(join.sizes)
-        if (join.rollbacks or 0) > run.rollbacks and not run.start.rebuilt_ms:
+        if (join.rollbacks or 0) > run.history.rollbacks and not run.start.rebuilt_ms:
             run.shortfalls.knows_rollback(join)
-            run.rollbacks, run.rolled_back_to = join.rollbacks, join.rolled_back_to
+            run.history.rollbacks, run.history.rolled_back_to = join.rollbacks, join.rolled_back_to
 
     def _account(self, message: Join, carries_on: bool) -> Account:
         """The account of this process; or that of the process whose record it carries on."""
-        accounts = self.run.accounts
+        accounts = self.run.tokens.accounts
         known, former = accounts.get(message.incarnation), accounts.get(message.former)
         if known is not None:
             return known
@@ -435,20 +440,20 @@ class Admission:
         run, join = self.run, member.join
         fragments = range(len(run.versions))
         if not run.initialized:
-            if run.initial_from is None and self._may_hand_in(member):
-                run.initial_from = member.learner
+            if run.first_weights.learner is None and self._may_hand_in(member):
+                run.first_weights.learner = member.learner
                 run.first_step = join.continued_at or run.first_step
                 run.progress = max(run.progress, run.first_step)
                 run.lineage.begin_at(run.first_step)
-            if run.initial_from == member.learner:
-                run.initial_heard_s = member.joined_s
+            if run.first_weights.learner == member.learner:
+                run.first_weights.heard_s = member.joined_s
         if not continues:
             self.rounds.offers.holds_nothing(member)
             return
         if run.merges == 0 and not run.started:
             # Resumed before the first checkpoint: what the last epoch merged lives on in those who
             # continue, and their average is nearer to it than version 0, one learner's values.
-            run.reanchor = set(fragments)
+            run.fragments.reanchor = set(fragments)
         self.rounds.offers.holds(member, join.versions)
         member.account.saw(join.odometer)
         cause = "rollback" if any(version[0] < run.epoch for version in member.versions) else ""
@@ -471,8 +476,8 @@ class Admission:
         """The step that a learner without a state of its own counts from, unless it follows the
         run's progress. A planned one has its own steps to do, and once more if it comes back to a
         syncer that has stayed for it; any other starts where the others are."""
-        if member.learner in self.run.begins_anew:
-            self.run.begins_anew.discard(member.learner)
+        if member.learner in self.run.exits.begins_anew:
+            self.run.exits.begins_anew.discard(member.learner)
             self.run.clock.furthest = 0  # that was the fit before
             return 0
         learners = self.run.config.learners
@@ -511,12 +516,14 @@ class Admission:
             position=member.pace.begins_at,
             peer_address=member.peer_address,
             reload=member.reload,
-            rollbacks=run.rollbacks if run.rollbacks or not run.start.rebuilt_ms else None,
-            rolled_back_to=run.rolled_back_to,
+            rollbacks=run.history.rollbacks
+            if run.history.rollbacks or not run.start.rebuilt_ms
+            else None,
+            rolled_back_to=run.history.rolled_back_to,
             waits_for_room=needs_places_ahead(run),
             started=run.start.began_ms,
             release=__version__,
-            is_new_id=run.joins[member.learner] == 1,
+            is_new_id=run.arrivals.joins[member.learner] == 1,
         )
         run.say(member.session, Welcome(**fields | member.welcome))
         if hands_in and self._has_some_initial:
@@ -539,24 +546,24 @@ class Admission:
         run.attendance.left(member, cause, now)
         if state == GONE and was_finishing:
             run.sizes.forget(member.learner)
-        for given in run.early.values():  # no round takes what an ended generation sent ahead
+        for given in run.book.early.values():  # no round takes what an ended generation sent ahead
             given.pop(member.learner, None)
         run.record_join(member)
         fields = dict(learner=member.learner, generation=member.generation, cause=cause)
         if state == GONE:
             member.account.ended = "unsent"
             if was_finishing:
-                run.finished_learners.add(member.learner)
+                run.exits.finished.add(member.learner)
             run.write_row("leave", **fields)
         else:
             if cause == REVOKED:
                 run.attendance.revoke(member.learner, now)
             elif cause not in ("re-attached", "taken over"):
-                run.lost_at[member.learner] = now
+                run.exits.lost_at[member.learner] = now
             run.write_row("dead", **fields)
         if self._hands_in_initial(member.learner):
             if state == LOST and self._has_some_initial:
-                run.initial_heard_s = now  # it may come back with the rest
+                run.first_weights.heard_s = now  # it may come back with the rest
             else:
                 self._ask_another_for_initial(now)
 
@@ -571,49 +578,49 @@ class Admission:
         return not allowed or member.join.state_from in allowed
 
     def _hands_in_initial(self, learner: str | None) -> bool:
-        return not self.run.initialized and self.run.initial_from == learner
+        return not self.run.initialized and self.run.first_weights.learner == learner
 
     @property
     def _has_some_initial(self) -> bool:
-        return len(self.run.initial_missing) < len(self.run.versions)
+        return len(self.run.first_weights.missing) < len(self.run.versions)
 
     def takes_initial(self, member: Member, message: Initial, now: float) -> bool:
         """A fragment of version 0 has come; return whether it becomes part of the first weights."""
         run = self.run
         if run.initialized:
             return False
-        if member.learner != run.initial_from:
+        if member.learner != run.first_weights.learner:
             if self._upload.is_overtaken_by(member, message, now):
-                self.forget_initial(run.initial_from)
-                run.initial_from = member.learner
+                self.forget_initial(run.first_weights.learner)
+                run.first_weights.learner = member.learner
                 self._ask_for_initial(member, now)
             return False
-        if is_new := message.fragment in run.initial_missing:
+        if is_new := message.fragment in run.first_weights.missing:
             # the learners of a rebuilt run have trained apart, so none could replace another
             others = [one for one in run.live if one is not member and not run.start.weights_from]
             self._upload.advanced(message, others, now)
-        run.initial_heard_s = now
+        run.first_weights.heard_s = now
         return is_new
 
     def forget_initial(self, learner: str | None) -> None:
         """Drop what that learner has handed in so far: all of version 0 is of one process."""
         if self._hands_in_initial(learner):
-            self.run.initial_missing = set(range(len(self.run.versions)))
+            self.run.first_weights.missing = set(range(len(self.run.versions)))
             self._upload.restart()
 
     def _ask_another_for_initial(self, now: float) -> None:
         """The learner that was to hand in version 0 is gone."""
         run = self.run
-        self.forget_initial(run.initial_from)
+        self.forget_initial(run.first_weights.learner)
         heir = next(filter(self._may_hand_in, run.live), None)
-        run.initial_from = None if heir is None else heir.learner
+        run.first_weights.learner = None if heir is None else heir.learner
         if heir is not None:
             self._ask_for_initial(heir, now)
 
     def _ask_for_initial(self, holder: Member, now: float) -> None:
         run = self.run
-        run.initial_heard_s = now
-        missing = tuple(sorted(run.initial_missing))
+        run.first_weights.heard_s = now
+        missing = tuple(sorted(run.first_weights.missing))
         run.say(holder.session, SendInitial(generation=holder.generation, fragments=missing))
 
     @property
@@ -621,24 +628,24 @@ class Admission:
         """When version 0 is asked for again: nothing of it has come for longer than a fragment
         takes. None: nothing is awaited."""
         run = self.run
-        if run.initialized or run.initial_from is None or run.layout is None:
+        if run.initialized or run.first_weights.learner is None or run.layout is None:
             return None
         connect_s = run.config.timeouts.connect
         fragment_s = self._upload.patience_s
-        if run.members[run.initial_from].live:
-            return run.initial_heard_s + connect_s / 2 + fragment_s
-        return run.initial_heard_s + min(connect_s, fragment_s)
+        if run.members[run.first_weights.learner].live:
+            return run.first_weights.heard_s + connect_s / 2 + fragment_s
+        return run.first_weights.heard_s + min(connect_s, fragment_s)
 
     def repeat_initial(self, now: float) -> None:
         """Version 0 may have been lost on its way, or its learner has not come back."""
         run, deadline = self.run, self.initial_deadline
-        if deadline is None or now < deadline or run.initial_from is None:
+        if deadline is None or now < deadline or run.first_weights.learner is None:
             return
-        if (holder := run.members[run.initial_from]).live:
+        if (holder := run.members[run.first_weights.learner]).live:
             if not self._has_some_initial:  # it may be busy with its hooks, and the next one ready
                 able = [one for one in run.live if one is holder or self._may_hand_in(one)]
                 holder = able[(able.index(holder) + 1) % len(able)]
-                run.initial_from = holder.learner
+                run.first_weights.learner = holder.learner
             self._ask_for_initial(holder, now)
         else:
             self._ask_another_for_initial(now)

@@ -457,7 +457,7 @@ class Cuts(SyncerPlugin):
         state["cut"] = {
             "id": cut.cut,
             "open": sorted(round_.number for round_ in run.book.all()),
-            "made_by": [list(key) for key in run.made_by],
+            "made_by": [list(key) for key in run.fragments.made_by],
             "learners": {
                 learner: row
                 | {
@@ -582,12 +582,12 @@ class CutRestore(SyncerPlugin):
         core.checkpoints.request()  # what `--resume` would find is of the run before
         core.restored_from = self._state["cut"]["id"]
         run = self.run
-        run.reanchor = set(self._state["reanchor"])
-        run.made_by = [self._moved(key) for key in self._state["cut"]["made_by"]]
-        for account in run.accounts.values():
+        run.fragments.reanchor = set(self._state["reanchor"])
+        run.fragments.made_by = [self._moved(key) for key in self._state["cut"]["made_by"]]
+        for account in run.tokens.accounts.values():
             account.merged_upto = [key and self._moved(key) for key in account.merged_upto]
-        run.kept_from = [n for _, n in run.versions]
-        run.lineage_epoch = run.epoch
+        run.fragments.kept_from = [n for _, n in run.versions]
+        run.history.lineage_epoch = run.epoch
 
     def _moved(self, key: Any) -> RoundKey:
         return (self.run.epoch if key[0] == self._state["epoch"] else key[0], key[1])

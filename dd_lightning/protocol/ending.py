@@ -64,8 +64,8 @@ class RunEnding:
         self.decided: tuple[str, str] | None = None  # (status, reason) of the end
         self.over = False
         if run.config.algorithm.shares_clock and self._is_extended:
-            run.is_plan_done = False
-            run.finished_learners.clear()
+            run.exits.is_plan_done = False
+            run.exits.finished.clear()
 
     @property
     def _is_extended(self) -> bool:
@@ -73,22 +73,30 @@ class RunEnding:
         run, config = self.run, self.run.config
         has_steps_left = (config.max_steps or 0) > run.progress + config.algorithm.sync_every
         has_tokens_left = bool(config.budget_tokens) and config.algorithm.shares_clock
-        return run.is_plan_done and not run.has_met_budget and (has_steps_left or has_tokens_left)
+        return (
+            run.exits.is_plan_done
+            and not run.has_met_budget
+            and (has_steps_left or has_tokens_left)
+        )
 
     def is_short(self, member: Member) -> bool:
         """Return whether the learner's schedule is shorter than that of a resumed run, as if it
         were from before an extension. Its last step is then not the run's."""
         run, config = self.run, self.run.config
-        if not run.resumed or config.budget_tokens or not self.progress.speed.follows(member):
+        if (
+            not run.history.resumed
+            or config.budget_tokens
+            or not self.progress.speed.follows(member)
+        ):
             return False
         return 0 < (member.join.max_steps or 0) < (config.max_steps or 0)
 
     def _expect_short_ones_back(self) -> None:
         run = self.run
-        for learner in () if run.is_plan_done else sorted(run.finished_learners):
+        for learner in () if run.exits.is_plan_done else sorted(run.exits.finished):
             member = run.members.get(learner)
             if member is not None and member.state == GONE and self.is_short(member):
-                run.finished_learners.remove(learner)
+                run.exits.finished.remove(learner)
                 self.checkpoints.request()  # the last one has it as finished
                 run.warn_once(
                     f"short {learner}",
@@ -141,8 +149,9 @@ class RunEnding:
         self.rounds.offers.left_out(member)
         for fragment, final in member.finals.items():
             final.was_dropped, final.done = final.pull is not None and not final.done, True
-            self.run.final_inbox.get(fragment, {}).pop(member.learner, None)
-            is_current = fragment not in self.run.reanchor  # else its own weights may be newer
+            self.run.book.final_inbox.get(fragment, {}).pop(member.learner, None)
+            # before a re-anchor, its own weights may be newer
+            is_current = fragment not in self.run.fragments.reanchor
             if is_current and member.versions[fragment] != self.run.versions[fragment]:
                 self.rounds.downloads.offer(member, fragment)
 
@@ -280,15 +289,15 @@ class RunEnding:
         """Whether a contribution of it waits for a round of that fragment to open: a final, or one
         that it made unasked, ahead of us."""
         run = self.run
-        return learner in run.final_inbox.get(fragment, {}) or any(
+        return learner in run.book.final_inbox.get(fragment, {}) or any(
             learner in held and run.book.fragment_of(number) == fragment
-            for number, held in run.early.items()
+            for number, held in run.book.early.items()
         )
 
     def _anything_handed_in(self) -> bool:
         finishing = self.run.in_state(FINISHING)
-        return any(self.run.final_inbox.values()) or any(
-            member.learner in held for member in finishing for held in self.run.early.values()
+        return any(self.run.book.final_inbox.values()) or any(
+            member.learner in held for member in finishing for held in self.run.book.early.values()
         )
 
     @staticmethod
@@ -418,7 +427,7 @@ class RunEnding:
         """The last learner still training gets `timeouts.finish`; a met budget ends everyone."""
         run = self.run
         busy = [m for m in run.live if m.state != FINISHING]
-        alone = len(busy) == 1 and run.is_plan_done and not run.expects_rejoin(now)
+        alone = len(busy) == 1 and run.exits.is_plan_done and not run.expects_rejoin(now)
         if not alone or not self._may_be_cut_off(busy[0]):
             self.alone_s = None
         elif self.alone_s is None:
@@ -470,7 +479,7 @@ class RunEnding:
     def stop(self, reason: str) -> None:
         """End now: everyone is told and let go, open rounds are given up, then a checkpoint."""
         run = self.run
-        if run.rests_since_s is not None or (run.finished_learners and not run.live):
+        if run.exits.rests_since_s is not None or (run.exits.finished and not run.live):
             self.decided = self.decided or self._outcome()  # who is missing does not come back
         self.tell(run.live, reason)
         for member in run.live:
@@ -525,58 +534,60 @@ class RunEnding:
 
     def _close_accounts(self) -> None:
         run = self.run
-        for account in run.accounts.values():
+        for account in run.tokens.accounts.values():
             if not account.closed:
                 account.ended = account.ended or "dead"
                 account.close(run.book_loss)
-        for learner in sorted({account.learner for account in run.accounts.values()}):
+        for learner in sorted({account.learner for account in run.tokens.accounts.values()}):
             run.write_row("ledger", learner=learner, fragments=run.ledger(learner))
 
     def _decide(self, now: float) -> tuple[str, str] | None:
         """How the run ends, once it is over."""
         run = self.run
-        if not run.ever_joined:
+        if not run.arrivals.ever_joined:
             return self._nobody_came_back(now)
         if run.live or self.planned.are_awaited(now):
             return None
         if run.expects_rejoin(now) or self._awaits_known(now):
             return None
-        if now < run.revoked_s + run.config.timeouts.resume and not run.is_plan_done:
+        if now < run.exits.revoked_s + run.config.timeouts.resume and not run.exits.is_plan_done:
             return None  # an operator may be replacing the key of the last learner
         if now < self.schedule.first_joins_by():
             run.note_once(
-                f"every learner that came has finished; {len(run.slots)} of "
+                f"every learner that came has finished; {len(run.arrivals.slots)} of "
                 f"{self.schedule.planned_learners} have joined. The run waits for the others until "
                 f"timeouts.start = {run.config.timeouts.start:g} s after the first began to train",
             )
             return None
-        if run.book.in_flight or any(run.final_inbox.values()):
+        if run.book.in_flight or any(run.book.final_inbox.values()):
             return None
         return None if self._stays(now) else self._outcome()
 
     def _awaits_known(self, now: float) -> bool:
         """Whether learners that took part before the syncer was resumed may still come back."""
         run = self.run
-        if run.restored_training is None:
+        if run.history.restored_training is None:
             return False
         missing = self._absent_since_resume()
         return bool(missing or not run.started) and now < self.schedule.reanchor_by(now)
 
     def _absent_since_resume(self) -> set[str]:
         run = self.run
-        return run.slots.keys() - run.finished_learners - run.members.keys() - run.revoked
+        return (
+            run.arrivals.slots.keys() - run.exits.finished - run.members.keys() - run.exits.revoked
+        )
 
     def _outcome(self) -> tuple[str, str]:
         """Of a run that nobody trains."""
         if self.run.is_cut_off:
             return "failed", "all that trained were lost at once; resume the run to let them go on"
         given_up = [m for m in self.run.members.values() if m.released and not m.has_handed_in]
-        if self.run.finished_learners and given_up and not self.run.merges:
+        if self.run.exits.finished and given_up and not self.run.merges:
             return "failed", (
                 "no upload came in time to be merged, so the model is untrained. Look at the "
                 "learners' links; if they are only slow, raise timeouts.round and timeouts.flush"
             )
-        if self.run.finished_learners:
+        if self.run.exits.finished:
             return "finished", "every learner has finished"
         if self.run.health.are_all_kept_out:
             return "failed", "every learner is kept out"
@@ -587,8 +598,8 @@ class RunEnding:
     def _stays(self, now: float) -> bool:
         """Whether more learners may come: a second `fit`, or one that was interrupted."""
         run, patience_s = self.run, self.run.config.timeouts.stay
-        if run.rests_since_s is None:
-            run.rests_since_s = now
+        if run.exits.rests_since_s is None:
+            run.exits.rests_since_s = now
             if patience_s not in (0, STAY_UNTIL_STOPPED_S):
                 is_long = patience_s > STAY_UNTIL_STOPPED_S
                 limit = f"{patience_s / 86400:g} days" if is_long else f"{patience_s:g} s"
@@ -596,7 +607,7 @@ class RunEnding:
                     f"{self._outcome()[1]}. The syncer waits up to {limit} for another `fit`, "
                     "but a launcher stops it as soon as all scripts have exited"
                 )
-        return now < run.rests_since_s + patience_s
+        return now < run.exits.rests_since_s + patience_s
 
     def _waits_for_checkpoint(self, now: float) -> bool:
         """Whether the last one is still to come. It is given up after `timeouts.flush` without
@@ -622,11 +633,11 @@ class RunEnding:
         """How a resumed run ends that no learner joins; None: it may still come. Nothing is lost by
         it: the checkpoint stands, and the run can be resumed again."""
         run, timeouts = self.run, self.run.config.timeouts
-        if not run.resumed:
+        if not run.history.resumed:
             return None
         if self.resumed_s is None:
             self.resumed_s = now
-        all_done = bool(run.slots) and set(run.slots) <= run.finished_learners
+        all_done = bool(run.arrivals.slots) and set(run.arrivals.slots) <= run.exits.finished
         if now < self.resumed_s + (self._last_words_s if all_done else timeouts.resume):
             return None
         if all_done:
@@ -654,19 +665,19 @@ class RunEnding:
         """When something here falls due."""
         run, timeouts = self.run, self.run.config.timeouts
         step = median_step(run.live) or 0.0
-        times = [max(run.lost_at.values()) + run.rejoin_s] if run.lost_at else []
-        times += [self.schedule.first_joins_by(), run.revoked_s + timeouts.resume]
-        if run.restored_training is not None:
+        times = [max(run.exits.lost_at.values()) + run.rejoin_s] if run.exits.lost_at else []
+        times += [self.schedule.first_joins_by(), run.exits.revoked_s + timeouts.resume]
+        if run.history.restored_training is not None:
             times.append(self.schedule.reanchor_by(now))
         times.append(self.planned.until_s)
         if self.alone_s is not None:
             times.append(self.alone_s + timeouts.finish)
-        if self.resumed_s is not None and not run.ever_joined:
+        if self.resumed_s is not None and not run.arrivals.ever_joined:
             times += [self.resumed_s + self._last_words_s, self.resumed_s + timeouts.resume]
         if self.ending_s is not None:
             times.append(self.ending_s + self.checkpoints.last_write_s(timeouts.flush))
-        if run.rests_since_s is not None:
-            times.append(run.rests_since_s + timeouts.stay)
+        if run.exits.rests_since_s is not None:
+            times.append(run.exits.rests_since_s + timeouts.stay)
         for member in run.in_state(FINISHING):
             times.append(member.handed_in_s + timeouts.flush / 2)
             times.append(self._upload_due_s(member) + timeouts.flush)

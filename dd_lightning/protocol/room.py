@@ -80,7 +80,9 @@ class Room:
         if is_small(run) or needs_places_ahead(run):
             return False
         return any(
-            member.learner in inbox for inbox in run.final_inbox.values() for member in run.training
+            member.learner in inbox
+            for inbox in run.book.final_inbox.values()
+            for member in run.training
         ) or any(
             not final.done and member.account.pending(fragment)
             for member in run.in_state(FINISHING)
@@ -114,7 +116,9 @@ class Room:
         for number in range(max(first, before + 1), book.next_round + book.fragments):
             if number in opened or number >= book.next_round:
                 whole = self._may_come_whole(member, number)
-                is_taken = member.learner in self.run.final_inbox.get(book.fragment_of(number), {})
+                is_taken = member.learner in self.run.book.final_inbox.get(
+                    book.fragment_of(number), {}
+                )
                 if (is_taken and number not in opened) or not self.has_place(member, number, whole):
                     break
                 member.places[number] = whole
@@ -131,7 +135,7 @@ class Room:
         """A difference is surely enough only if it begins at the version that the round changes."""
         run, fragment = self.run, self.run.book.fragment_of(number)
         return (
-            fragment in run.reanchor
+            fragment in run.fragments.reanchor
             or member.versions[fragment] != run.versions[fragment]
             or any(round_.number != number for round_ in run.book.of(fragment))
         )
@@ -174,10 +178,10 @@ class Room:
         }
         here |= {
             book.next_number_of(f): of[learner]
-            for f, of in run.final_inbox.items()
+            for f, of in run.book.final_inbox.items()
             if learner in of
         }
-        here |= {number: of[learner] for number, of in run.early.items() if learner in of}
+        here |= {number: of[learner] for number, of in run.book.early.items() if learner in of}
         for number, held in here.items():
             yield number, self._size(held.header), True
         opened = {round_.number: round_ for round_ in book.open.values()}

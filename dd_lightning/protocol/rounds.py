@@ -89,13 +89,13 @@ class Rounds:
         run.book.next_round += 1
         fragment = run.book.fragment_of(number)
         if carriers := [member for member in asked if run.survivors.carries(member, fragment)]:
-            run.reanchor.add(fragment)
+            run.fragments.reanchor.add(fragment)
             for member in carriers:
                 run.shortfalls.asked_for_weights(member)
         elif run.versions[fragment][1]:
-            run.reanchor.discard(fragment)
+            run.fragments.reanchor.discard(fragment)
         # the same head start whoever has a turn, so that the others' merges keep their distance
-        answers_s = now if fragment in run.reanchor else answers_at(run, asked, now)
+        answers_s = now if fragment in run.fragments.reanchor else answers_at(run, asked, now)
         for member in asked:
             self.offers.review(member, fragment)
         passed = run.clock.value - self.opened_at.get(fragment, run.clock.value)
@@ -122,10 +122,10 @@ class Rounds:
                 round_.unanswered[member.learner] = SentPull(
                     member.generation, at_s, at_s, is_deferred=True
                 )
-        for held in run.final_inbox.pop(fragment, {}).values():
+        for held in run.book.final_inbox.pop(fragment, {}).values():
             if self._is_still_new(held):
                 round_.finals[held.learner] = held
-        for learner, held in run.early.pop(number, {}).items():
+        for learner, held in run.book.early.pop(number, {}).items():
             member = run.members.get(learner)
             if member is None or not member.live or member.generation != held.header.generation:
                 continue
@@ -160,7 +160,7 @@ class Rounds:
             fragment,
             now,
             max(run.config.quorum, min(2, len(learners)) if self.deferred else 1),
-            reanchor=fragment in run.reanchor,
+            reanchor=fragment in run.fragments.reanchor,
             last=last,
             degrade=run.config.algorithm.on_lost_quorum == "degrade",
             roster=tuple(roster),
@@ -199,7 +199,7 @@ class Rounds:
 
     def _is_early(self, number: int, member: Member) -> bool:
         """Whether the member's contribution to that round has come before the round opened."""
-        held = self.run.early.get(number, {}).get(member.learner)
+        held = self.run.book.early.get(number, {}).get(member.learner)
         return held is not None and held.header.generation == member.generation
 
     def send_pull(self, round_: Round, member: Member, lost: int = 0) -> None:
@@ -265,7 +265,7 @@ class Rounds:
         """`wait: overlap`: a learner that has contributed to a later round of this fragment answers
         no pull of this one. It stands still until that later round closes, which cannot open before
         this one has: without this, everybody would wait for `timeouts.round`."""
-        for number, given in list(self.run.early.items()):
+        for number, given in list(self.run.book.early.items()):
             if self.run.book.fragment_of(number) != round_.fragment:
                 continue
             for learner, held in given.items():
@@ -347,7 +347,7 @@ class Rounds:
         if not self._may_enter(held):
             self._drop_outdated(held)
             return False
-        account = self.run.accounts[held.incarnation]
+        account = self.run.tokens.accounts[held.incarnation]
         if account.closed or account.overlaps(header.fragment, header.odometer, header.tokens):
             record_contribution(self.run, held, "late")
             return False

@@ -2,6 +2,7 @@
 
 Nothing is decided here. Admission, rounds and the end of a run share this state, write it into a
 checkpoint through `state()`, and say what is to be done by appending to `actions`.
+Each subject has a part of its own, in `run_parts.py` or beside the code that decides on it.
 """
 
 from __future__ import annotations
@@ -9,7 +10,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Hashable, Mapping
-from copy import deepcopy
 from dataclasses import asdict, dataclass, field
 from operator import attrgetter
 from typing import Any, TypeVar
@@ -21,9 +21,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.protocol.accounts import (
     Account,
     DataPositions,
-    PastLives,
     element_weighted,
-    ledger_rows,
 )
 from dd_lightning.protocol.actions import Action, Record, Send, Warn
 from dd_lightning.protocol.bandwidth.links import Links
@@ -41,7 +39,6 @@ from dd_lightning.protocol.members import (
 )
 from dd_lightning.protocol.messages import (
     ApplyDone,
-    Contents,
     Contribution,
     Join,
     Message,
@@ -53,6 +50,18 @@ from dd_lightning.protocol.pacing import Pacer
 from dd_lightning.protocol.recovery.lineage import Lineage, Weights
 from dd_lightning.protocol.recovery.shortfalls import Shortfalls
 from dd_lightning.protocol.recovery.survivors import Survivors
+from dd_lightning.protocol.run_parts import MOST_SAID as MOST_SAID
+from dd_lightning.protocol.run_parts import (
+    MOVED,
+    Arrivals,
+    Exits,
+    FirstWeights,
+    Fragments,
+    History,
+    Notices,
+    Tokens,
+    forwarded,
+)
 from dd_lightning.protocol.safeguards.health import Health
 from dd_lightning.protocol.safeguards.learner_settings import LearnerSettings
 from dd_lightning.protocol.safeguards.loss_watch import LossWatch
@@ -60,7 +69,6 @@ from dd_lightning.protocol.sites.attendance import Attendance
 from dd_lightning.version import __version__
 
 MINUTE_S = 60.0
-MOST_SAID = 256  # warnings, and notes, that the status shows; the tape has all
 Table = TypeVar("Table", bound=dict[str, Any])
 
 # --------------------------------------------------------------------- rounds
@@ -199,6 +207,9 @@ class RoundBook:
     offset: int = 0
     open: dict[int, Round] = field(default_factory=dict)  # by fragment
     merging: dict[RoundKey, Round] = field(default_factory=dict)  # closed, merge under way
+    # contributions for rounds that are still to open: unasked ones by round, finals by fragment
+    early: dict[int, dict[str, Contribution]] = field(default_factory=dict)
+    final_inbox: dict[int, dict[str, Contribution]] = field(default_factory=dict)
 
     def fragment_of(self, number: int) -> int:
         """The fragment that a round merges."""
@@ -386,49 +397,25 @@ class RunState:
         self.plugins: list[SyncerPlugin] = []
         self.actions: deque[Action] = deque()  # what the driver is to do
         self.pacer = Pacer()
-        # Θ
+        self.learner_tables: list[dict[str, Any]] = []  # see `by_learner`
+        # the global weights
         self.layout: Layout | None = None
         self.elements: tuple[int, ...] = ()  # of each fragment
         self.most_elements = 0  # of the largest, with its buffers and what is frozen
         self.versions: list[Version] = []
-        self.made_by: list[RoundKey] = []  # the round that made each version
-        # of each fragment: learner to the step of its newest work in it
-        self.contains: list[dict[str, int]] = []
         self.merges = 0
-        self.reanchor: set[int] = set()  # fragments whose next merge is to be one
-        self.kept_from: list[int] = []  # per fragment, the oldest version that is kept
-        # version 0
         self.initialized = False
-        self.initial_missing: set[int] = set()
-        self.initial_from: str | None = None  # the learner that hands it in
-        self.initial_heard_s = 0.0  # when it was asked, or last handed in a fragment
+        self.first_weights = FirstWeights()
+        self.fragments = Fragments()
+        self.meaning = Meaning()
         # learners
         self.members: dict[str, Member] = {}  # current generation of each learner id
-        self.sessions: dict[str, tuple[str, int]] = {}  # to learner and generation
-        self.learner_tables: list[dict[str, Any]] = []  # see `by_learner`
-        self.generations: dict[str, int] = {}  # replaced learners stand in the order of that
-        self.forgotten_generation = 0  # new ids begin above it, since a forgotten one may recur
-        self.joins: dict[str, int] = self.by_learner({})
-        self.first_join_s = math.inf  # when a learner first reached this start of the syncer
-        self.slots: dict[str, int] = {}
+        self.arrivals = Arrivals(joins=self.by_learner({}))
+        self.exits = Exits()
         self.links = Links(self)
-        self.meaning = Meaning()
         self.positions = DataPositions()
-        self.ever_joined = False
-        self.lost_at: dict[str, float] = {}  # learner id to when its generation ended unplanned
-        self.revoked: set[str] = set()  # learners that the operator has declared gone
-        self.revoked_s = -math.inf  # when a learner's key was last revoked
-        self.finished_learners: set[str] = set()
-        self.is_plan_done = False  # by some learner: it has finished, and not stopped early
-        self.is_at_its_end = False  # the lost have no steps left either, since they follow the run
-        self.rests_since_s: float | None = None  # all have left, and more may come
-        self.begins_anew: set[str] = set()  # had finished before that, and may train once more
-        # tokens
-        self.accounts: dict[str, Account] = {}  # by incarnation
-        self.past: dict[str, PastLives] = {}  # by learner: accounts that need no row of their own
+        self.tokens = Tokens()
         self._total: tuple[int, float] | None = None  # tokens_merged after so many merges
-        self.forgone_tokens = 0.0  # that absent learners would have trained in the steps so far
-        self.missed_steps: dict[str, int] = {}  # by planned learners whose sizes are not known yet
         # rounds
         self.started = False  # rounds may open
         self.clock = RunClock(config.quorum)
@@ -437,30 +424,15 @@ class RunState:
         self.step_s = 0.0  # of the learner that sets the pace
         self.steps_planned: int | None = None  # of the first learner, by which `auto` was decided
         self._prepare_rounds()
-        self.early: dict[int, dict[str, Contribution]] = {}  # unasked, for rounds still to open
-        self.final_inbox: dict[int, dict[str, Contribution]] = {}  # finals by fragment
         # a restart
+        self.history = History()
         self.lineage = Lineage(epoch, config.algorithm.sync_every, ())
         self.sizes, self.survivors, self.shortfalls = Sizes(self), Survivors(self), Shortfalls(self)
-        self.was_stopped = False  # at the checkpoint; so no learner has trained on
-        self.resumed = False  # an earlier epoch of the run has been
-        self.restored_epoch = 0  # in which the checkpoint was written
-        self.restored_training: int | None = None  # learners that trained at the checkpoint
-        self.lineage_epoch = 0  # last restore from a cut: what learners did before it may be undone
-        self.rollbacks = 0
-        self.rolled_back_to: Contents | None = None  # by the last of them
-        self.rollback_epoch = 0  # the first after the last of them
-        self.learners_epoch = 0  # a learner's, which this one is not above: start again above it
         # what operators see
-        self.problems: set[str] = set()  # keys of the warnings that last, and need somebody
-        self.warned: dict[str, str] = {}  # in the order they were said
-        self._withdrawn: deque[str] = deque(maxlen=MOST_SAID)  # keys that are not said again
-        self.notes: list[str] = []
+        self.notices = Notices()
         self.attendance = Attendance(self)
         self.health, self.loss_watch = Health(self), LossWatch(self)
         self.learner_settings = LearnerSettings(self, self.loss_watch)
-        self.refusals = 0
-        self.fenced = 0  # messages of ended generations, or of none
 
     def by_learner(self, table: Table) -> Table:
         """Register a table whose keys are learner ids, so that `forgetting.py` keeps it small."""
@@ -526,38 +498,32 @@ class RunState:
 
     def note(self, text: str) -> None:
         """Tell the operator something that is no reason to worry."""
-        self.notes.append(text)
-        del self.notes[:-MOST_SAID]
+        self.notices.note(text)
         self.write_row("note", text=text)
 
     def note_once(self, text: str) -> None:
-        if text not in self.notes:
+        if text not in self.notices.notes:
             self.note(text)
 
     def warn_once(self, key: str, text: str) -> None:
         """Tell the operator, once per key."""
-        if key not in self.warned:
-            self.warned[key] = text
-            for old in [one for one in self.warned if one not in self.problems][:-MOST_SAID]:
-                del self.warned[old]
-            if key not in self._withdrawn:
-                self.actions.append(Warn(text))
-                self.write_row("warning", text=text)
+        if self.notices.warn(key, text):
+            self.actions.append(Warn(text))
+            self.write_row("warning", text=text)
 
     def withdraw(self, key: str) -> None:
         """Take a warning out of the status. If it holds again, only the status shows it."""
-        if self.warned.pop(key, None) is not None and key not in self._withdrawn:
-            self._withdrawn.append(key)
+        self.notices.withdraw(key)
 
     def report_problem(self, key: str, text: str) -> None:
         """Warn once; the run is unwell until `end_problem`."""
-        self.problems.add(key)
+        self.notices.problems.add(key)
         self.warn_once(key, text)
 
     def end_problem(self, key: str, text: str = "") -> None:
         """Take a problem or a warning out of the status, if it is there. `text` becomes a note."""
-        self.problems.discard(key)
-        if self.warned.pop(key, None) is not None and text:
+        self.notices.problems.discard(key)
+        if self.notices.warned.pop(key, None) is not None and text:
             self.note(text)
 
     def book_loss(self, account: Account, fragment: int, tokens: int, cause: str) -> None:
@@ -591,13 +557,13 @@ class RunState:
 
     def expects_rejoin(self, now: float) -> bool:
         """Whether a lost learner may still come back."""
-        return bool(self.lost_at) and now < max(self.lost_at.values()) + self.rejoin_s
+        return bool(self.exits.lost_at) and now < max(self.exits.lost_at.values()) + self.rejoin_s
 
     @property
     def is_cut_off(self) -> bool:
         """Whether nobody is here, and several were lost at the same time: then it is this side that
         could not be reached, and they train on."""
-        lost = sorted(self.lost_at.values())
+        lost = sorted(self.exits.lost_at.values())
         is_together = len(lost) > 1 and lost[-2] >= lost[-1] - self.config.timeouts.lease
         return is_together and not self.live
 
@@ -608,9 +574,9 @@ class RunState:
         timeouts = self.config.timeouts
         if self.is_cut_off:
             return max(timeouts.rejoin, timeouts.resume)
-        if self.is_at_its_end:  # they would only hear that it is over
+        if self.exits.is_at_its_end:  # they would only hear that it is over
             return min(timeouts.rejoin, timeouts.connect)
-        if self.live or self.is_plan_done:
+        if self.live or self.exits.is_plan_done:
             return timeouts.rejoin
         return max(timeouts.rejoin, self.whole_state_s)
 
@@ -642,7 +608,7 @@ class RunState:
     @property
     def is_done(self) -> bool:
         """Whether the run has reached its budget of tokens, or else its last step."""
-        return self.has_met_budget if self.config.budget_tokens else self.is_plan_done
+        return self.has_met_budget if self.config.budget_tokens else self.exits.is_plan_done
 
     @property
     def tokens_merged(self) -> float:
@@ -659,26 +625,17 @@ class RunState:
         self._total = (self.merges, element_weighted(tokens, self.elements))
         return self._total[1]
 
-    def _merged_by_fragment(self) -> list[int]:
-        accounts = (*self.accounts.values(), *self.past.values())
-        return [sum(one.merged[p] for one in accounts) for p in range(len(self.elements))]
-
     def ledger(self, learner: str) -> list[dict[str, int]]:
         """The learner's tokens by fragment, summed over its incarnations."""
-        own = [a for a in self.accounts.values() if a.learner == learner]
-        past = [self.past[learner]] if learner in self.past else []
-        return ledger_rows([*own, *past], len(self.elements))
+        return self.tokens.ledger(learner, len(self.elements))
 
     def superseded(self, account: Account) -> bool:
         """Whether another process has joined under its id since: it never comes back."""
-        return account.generation < self.generations.get(account.learner, 0)
+        return account.generation < self.arrivals.generations.get(account.learner, 0)
 
     def fold(self, account: Account) -> None:
         """Close the books of a process that another has followed: one sum a learner is kept."""
-        zeros = [0] * account.fragments
-        past = self.past.setdefault(account.learner, PastLives(list(zeros), list(zeros)))
-        past.add(account)
-        del self.accounts[account.incarnation]
+        self.tokens.fold(account)
 
     # ------------------------------------------------------------------ layout and checkpoint
 
@@ -692,10 +649,8 @@ class RunState:
         self.book.fragments = layout.num_fragments
         self.versions = [(self.epoch, 0)] * layout.num_fragments
         self.lineage = Lineage(self.epoch, self.config.algorithm.sync_every, self.versions)
-        self.kept_from = [0] * layout.num_fragments
-        self.made_by = [(self.epoch, 0)] * layout.num_fragments
-        self.contains = [{} for _ in layout.fragments]
-        self.initial_missing = set(range(layout.num_fragments))
+        self.fragments.begin(layout.num_fragments, self.epoch)
+        self.first_weights.missing = set(range(layout.num_fragments))
         self.write_row(
             "layout",
             fragments=[list(names) for names in layout.fragments],
@@ -738,7 +693,6 @@ class RunState:
             ],
             "fingerprint": self.layout.fingerprint if self.layout else "",
             "versions": [list(v) for v in self.versions],
-            "contains": [dict(sorted(steps.items())) for steps in self.contains],
             "next_round": self.book.next_round,
             "offset": self.book.offset,
             "clock": self.clock.value,
@@ -747,28 +701,18 @@ class RunState:
             "first_step": self.first_step,
             "merges": self.merges,
             "training": len(self.live) - len(self.handed_in),  # who is to come back
-            "generations": dict(self.generations),
-            "forgotten_generation": self.forgotten_generation,
-            "joins": dict(self.joins),
-            "slots": dict(self.slots),
             "meaning": asdict(self.meaning),
             "positions": self.positions.state(),
-            "accounts": [account.state() for account in self.accounts.values()],
-            "past": {learner: asdict(past) for learner, past in self.past.items()},
-            "finished": sorted(self.finished_learners | self.handed_in),
-            "plan_done": self.is_plan_done,
-            "reanchor": sorted(self.reanchor),
+            **self.fragments.state(),
+            **self.arrivals.state(),
+            **self.exits.state(self.handed_in),
+            **self.tokens.state(),
+            **self.history.state(),
             **self.lineage.state(),
             **self.shortfalls.state(),
             "attendance": self.attendance.state(),
-            "forgone_tokens": self.forgone_tokens,
-            "missed_steps": dict(self.missed_steps),
             "sizes": self.sizes.state(),
-            "rolled_back_to": self.rolled_back_to and list(self.rolled_back_to),
-            "stopped": all(member.released for member in self.live) and not self.lost_at,
-            "lineage_epoch": self.lineage_epoch,
-            "rollbacks": self.rollbacks,
-            "rollback_epoch": self.rollback_epoch,
+            "stopped": all(member.released for member in self.live) and not self.exits.lost_at,
             "links": self.links.state(),
             "health": self.health.state(),
             "loss_watch": self.loss_watch.state(),
@@ -787,8 +731,6 @@ class RunState:
         self.set_layout(layout)
         self.initialized = True
         self.versions = [(self.epoch, n) for _, n in state["versions"]]
-        self.made_by = [(self.epoch, 0)] * layout.num_fragments
-        self.contains = [dict(steps) for steps in state["contains"]]
         self.book.next_round = state["next_round"]
         self.book.offset = state["offset"]
         self.clock.value = state["clock"]
@@ -796,41 +738,26 @@ class RunState:
         self.first_step = state.get("first_step", 0)
         self.progress = state.get("progress", self.clock.furthest)  # absent before 0.3.0
         self.merges = state["merges"]
-        self.generations = dict(state["generations"])
-        self.forgotten_generation = state.get("forgotten_generation", 0)  # absent before 0.5.0
-        self.joins.update(state.get("joins", {}))
-        self.restored_epoch = state.get("records_epoch", state["epoch"])
-        self.slots = dict(state["slots"])
         self.meaning = Meaning(**state.get("meaning", {}))  # absent in older ones
         self.positions = DataPositions(state.get("positions", ()))  # absent in older ones
-        accounts = [Account.restore(row) for row in state["accounts"]]
-        self.accounts = {account.incarnation: account for account in accounts}
-        past = deepcopy(state.get("past", {}))  # absent in older ones
-        self.past = {learner: PastLives(**row) for learner, row in past.items()}
-        self.finished_learners = set(state["finished"])
-        self.is_plan_done = bool(self.finished_learners) and state.get("plan_done", True)
+        for part in (self.fragments, self.arrivals, self.exits, self.tokens):
+            part.restore(state)
         made = [(epoch, number) for epoch, number in state["versions"]]
         self.lineage = Lineage(self.epoch, self.config.algorithm.sync_every, made)
-        self.lineage.restore(state, self._merged_by_fragment(), self.progress)
+        self.lineage.restore(state, self.tokens.merged(len(made)), self.progress)
         self.sizes.learn(state.get("sizes", ()))  # absent before 0.7.0
-        self.was_stopped = state.get("stopped", False)
-        self.restored_training = max(1, state["training"])
-        self.lineage_epoch = state.get("lineage_epoch", 0)  # absent in older ones
-        self.rollbacks = state.get("rollbacks", 0)
-        self.rollback_epoch = state.get("rollback_epoch", 0)
-        if state.get("is_rollback"):  # it undoes what was trained before it, and not what since
-            self.lineage_epoch = self.rollback_epoch = min(self.epoch, state["epoch"] + 1)
-            self.rolled_back_to = max(map(self.lineage.contents, range(len(made))))
-        elif state.get("rolled_back_to"):
-            self.rolled_back_to = Contents(*state["rolled_back_to"])
+        self.history.restore(state, self.epoch, max(map(self.lineage.contents, range(len(made)))))
         self.links.restore(state.get("links", {}))  # absent before 0.4.0
         self.shortfalls.restore(state)
         self.health.restore(state.get("health", {}))
         self.loss_watch.restore(state.get("loss_watch", {}))
         self.learner_settings.known |= state.get("learner_settings", {})
-        for table in (*self.contains, *self.learner_tables):  # a rollback brings back older ones
-            for forgotten in table.keys() - self.generations.keys():
+        # a rollback brings back older learners
+        for table in (*self.fragments.contains, *self.learner_tables):
+            for forgotten in table.keys() - self.arrivals.generations.keys():
                 del table[forgotten]
         self.attendance.restore(state.get("attendance", {}))  # it also has those that never joined
-        self.forgone_tokens = state.get("forgone_tokens", 0.0)
-        self.missed_steps = dict(state.get("missed_steps", {}))
+
+
+for _former, (_part, _name) in MOVED.items():
+    setattr(RunState, _former, forwarded(_part, _name))

@@ -33,12 +33,15 @@ class Schedule:
         self.opened_s = -math.inf  # when the last round opened
         self.first_training_s: float | None = None
         self.epoch_began_s: float | None = None  # `now` counts from the run's first start
-        self._had_finished = set(run.finished_learners)  # at the checkpoint: nobody waits for them
-        self._were_revoked = set(run.revoked)
+        self._had_finished = set(run.exits.finished)  # at the checkpoint: nobody waits for them
+        self._were_revoked = set(run.exits.revoked)
 
     def open_due(self, now: float) -> None:
         """Open every round that may open now, in order."""
-        if "start" in self.run.warned and len(self.run.training) >= self.run.config.min_learners:
+        if (
+            "start" in self.run.notices.warned
+            and len(self.run.training) >= self.run.config.min_learners
+        ):
             self.run.end_problem("start")
         self._keep_places(now)
         while self._next_is_due(now):
@@ -133,14 +136,14 @@ class Schedule:
             self.first_training_s = now
         if run.survivors.awaited:
             return False
-        if run.restored_training is not None:
+        if run.history.restored_training is not None:
             back = {member.learner for member in run.live if member.state != JOINING}
             back |= {member.learner for member in run.in_state(GONE)} - self._had_finished
-            back |= run.revoked - self._were_revoked
+            back |= run.exits.revoked - self._were_revoked
             steps = max((member.step - member.join.step for member in training), default=0)
-            if run.was_stopped and steps >= run.config.algorithm.sync_every:
+            if run.history.was_stopped and steps >= run.config.algorithm.sync_every:
                 return True  # nobody holds newer weights, and a longer wait would make a long round
-            return len(back) >= run.restored_training or now >= self._all_are_back_by(now)
+            return len(back) >= run.history.restored_training or now >= self._all_are_back_by(now)
         if len(training) >= run.config.min_learners:
             return True
         began_s = self.first_training_s
@@ -169,7 +172,7 @@ class Schedule:
         a short run is over before a slow machine has joined. In the past if none is missing."""
         run = self.run
         began_s = self.epoch_began_s if self.first_training_s is None else self.first_training_s
-        settled = len(run.slots.keys() | run.revoked)
+        settled = len(run.arrivals.slots.keys() | run.exits.revoked)
         if began_s is None or settled >= self.planned_learners or run.has_met_budget:
             return -math.inf
         return began_s + run.config.timeouts.start
@@ -208,7 +211,7 @@ class Schedule:
         run = self.run
         if not run.initialized or run.started:
             return [self._links_are_free_s]
-        if run.restored_training is not None:
+        if run.history.restored_training is not None:
             return [self._all_are_back_by(now)]
         began_s = self.first_training_s
         return [] if began_s is None else [began_s + run.config.timeouts.start]

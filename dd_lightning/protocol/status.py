@@ -126,7 +126,8 @@ class Advice:
         self._merged_at.append(run.clock.value)
         if len(self._merged_at) > self.window:
             self._merged_at.popleft()
-        if self.began is None or run.reanchor:  # whole uploads say nothing of the usual pace
+        # whole uploads say nothing of the usual pace
+        if self.began is None or run.fragments.reanchor:
             self.began = (run.clock.value, run.merges)
             self._began_s = now
         effective, every = self.effective_h, run.config.algorithm.sync_every
@@ -171,7 +172,7 @@ class Advice:
         far = [one for one in rates if max(one[0], rate) > RATE_FACTOR * min(one[0], rate)]
         if 2 * len(far) <= len(rates) or pace.rate_agreed is None:
             pace.rate_agreed = (run.progress, member.step)
-            for _, other in set(rates) - set(far) if run.warned else ():
+            for _, other in set(rates) - set(far) if run.notices.warned else ():
                 run.withdraw(_rate_key(member.learner, other))
         elif (
             run.progress > pace.rate_agreed[0] + 4 * slack and member.step > pace.rate_agreed[1] + 4
@@ -304,18 +305,18 @@ def run_status(
         "sync_every": run.config.algorithm.sync_every,
         "versions": [n for _, n in run.versions],  # merges of each fragment
         "tokens_merged": run.tokens_merged,
-        "refusals": run.refusals,
-        "fenced": run.fenced,
+        "refusals": run.notices.refusals,
+        "fenced": run.notices.fenced,
         "averaged": sorted({split_name(name)[0] for name in run.layout.averaged})
         if run.layout
         else [],
-        "warnings": list(run.warned.values()),
+        "warnings": list(run.notices.warned.values()),
         "problems": _problems(run, is_ending),
         "absent": run.attendance.status(),
         "awaited": list(run.survivors.awaited),
-        "rollbacks": run.rollbacks,
+        "rollbacks": run.history.rollbacks,
         "ruined": run.loss_watch.ruined,
-        "notes": list(run.notes),
+        "notes": list(run.notices.notes),
         "learners": learners,
     }
 
@@ -325,9 +326,9 @@ def _credit_recovered(rows: Iterable[dict[str, Any]], run: RunState) -> None:
 
     The weights do not say whose they are, so each learner gets them in proportion to its losses.
     """
-    if not (run.resumed and run.elements):
+    if not (run.history.resumed and run.elements):
         return
-    accounts = [*run.accounts.values(), *run.past.values()]
+    accounts = [*run.tokens.accounts.values(), *run.tokens.past.values()]
     merged = sum(element_weighted(account.merged, run.elements) for account in accounts)
     lost = sum(element_weighted(account.lost, run.elements) for account in accounts)
     recovered = min(lost, run.tokens_merged - merged)
@@ -339,11 +340,11 @@ def _credit_recovered(rows: Iterable[dict[str, Any]], run: RunState) -> None:
 
 def _problems(run: RunState, is_ending: bool) -> list[str]:
     """Why the run is unwell now."""
-    found = [text for key, text in run.warned.items() if key in run.problems]
-    is_deserted = not run.live and bool(run.slots.keys() - run.finished_learners)
+    found = [text for key, text in run.notices.warned.items() if key in run.notices.problems]
+    is_deserted = not run.live and bool(run.arrivals.slots.keys() - run.exits.finished)
     if is_deserted and not is_ending and (run.in_state(LOST) or not run.members):
         found.append("no learner is connected")
-    if not is_ending and AWAITED not in run.problems:  # that one names the same learners
+    if not is_ending and AWAITED not in run.notices.problems:  # that one names the same learners
         found += run.attendance.problems()
     return found
 
@@ -368,9 +369,9 @@ def _learner(member: Member, run: RunState, now: float) -> dict[str, Any]:
     step_s, took = member.steps.value, member.took_part
     return {
         "state": member.state,
-        "finished": member.learner in run.finished_learners,
+        "finished": member.learner in run.exits.finished,
         "generation": member.generation,
-        "joins": run.joins.get(member.learner, member.generation),
+        "joins": run.arrivals.joins.get(member.learner, member.generation),
         "release": member.join.release,
         "step": member.step,
         "position": member.pace.position,

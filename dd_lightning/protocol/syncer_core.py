@@ -94,7 +94,7 @@ class SyncerCore:
         if restored is not None:
             config = config.as_before(restored["config"])
         self.run = RunState(config, run_id, epoch, start)
-        self.run.resumed = resumed or restored is not None
+        self.run.history.resumed = resumed or restored is not None
         if restored is not None:
             tensors = [TensorInfo(n, tuple(s), k, m) for n, s, k, m in restored["tensors"]]
             self.run.restore(restored, restored_layout(tensors, config.algorithm))
@@ -148,8 +148,10 @@ class SyncerCore:
             versions=versions,
             most_lag=MOST_LAG,
             restored_from=self.restored_from,
-            ledgers={learner: self.run.ledger(learner) for learner in self.run.generations},
-            forgotten=self.run.ledger(FORGOTTEN) if FORGOTTEN in self.run.past else [],
+            ledgers={
+                learner: self.run.ledger(learner) for learner in self.run.arrivals.generations
+            },
+            forgotten=self.run.ledger(FORGOTTEN) if FORGOTTEN in self.run.tokens.past else [],
         )
 
     @property
@@ -179,7 +181,7 @@ class SyncerCore:
                 if member is not None:
                     self.rounds.ask_again(member, now)
                     self.ending.planned.one_came()
-                if epoch := self.run.learners_epoch:
+                if epoch := self.run.history.learners_epoch:
                     self.ending.move(f"its learners have been in epoch {epoch}")
                 self.rounds.lost_work.book()  # of a process that this one follows
                 self.settle(now)
@@ -194,11 +196,11 @@ class SyncerCore:
     def _sender(self, session: str, message: Message) -> Member | None:
         """The learner, if this is its current generation; otherwise it is told to join again."""
         generation = message.generation  # type: ignore[attr-defined]
-        learner, bound = self.run.sessions.get(session, ("", 0))
+        learner, bound = self.run.arrivals.sessions.get(session, ("", 0))
         member = self.run.members.get(learner)
         if member is not None and member.live and member.generation == generation == bound:
             return member
-        self.run.fenced += 1
+        self.run.notices.fenced += 1
         self.run.say(session, Rejoin(generation=generation))
         return None
 
@@ -236,7 +238,7 @@ class SyncerCore:
             begun: messages of whose payloads a part has come and is kept.
             revoked: its key was, so that it is not expected back.
         """
-        bound = self.run.sessions.pop(session, None)
+        bound = self.run.arrivals.sessions.pop(session, None)
         if bound is None:
             return
         member = self.run.members[bound[0]]
@@ -252,8 +254,8 @@ class SyncerCore:
         run = self.run
         if digest:
             self.first_download.uploaded(fragment, digest)
-        run.initial_missing.discard(fragment)
-        if run.initial_missing or run.initialized:
+        run.first_weights.missing.discard(fragment)
+        if run.first_weights.missing or run.initialized:
             return
         run.initialized = True
         for member in run.live:  # whoever handed it in loads it like everyone else
@@ -422,7 +424,7 @@ class SyncerCore:
         self._move(member, FINISHING, now)
         is_early = self.ending.is_short(member) or self.progress.has_run_ahead(member)
         if message.reason != STOPPED_EARLY and not is_early:
-            self.run.is_plan_done = True
+            self.run.exits.is_plan_done = True
             self.progress.finished(member, now)
 
     def _progress(self, member: Member, message: Progress, _: Any, now: float) -> None:

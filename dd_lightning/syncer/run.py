@@ -235,7 +235,9 @@ class SyncerRun:
             plugins.append(CutRestore(restored.state["core"]))
         self._core = self._make_core(restored, plugins)
         if restored is not None and "sizes" not in restored.state["core"]:
-            self._core.run.sizes.learn(sizes_on_tape(settings.run_dir, self._core.run.slots))
+            self._core.run.sizes.learn(
+                sizes_on_tape(settings.run_dir, self._core.run.arrivals.slots)
+            )
         self._merges_before = self._core.run.merges
         if restored is not None and self._settings.cut is not None:
             adopt(self._folder, restored, self._lock.epoch)  # nothing can fail the start any more
@@ -323,7 +325,7 @@ class SyncerRun:
         the one that follows it at once."""
         run, settings = self._core.run, self._settings
         rolls_back = self.server.rollback is not None and self.server.rollback.is_ordered
-        goes_on = run.learners_epoch or rolls_back or self.server.needs_new_start
+        goes_on = run.history.learners_epoch or rolls_back or self.server.needs_new_start
         if not goes_on or self.server.was_told_to_end:
             return None
         if self.server.outcome is not None and self.server.outcome.status != MOVED:
@@ -336,7 +338,7 @@ class SyncerRun:
             cut=settings.cut if run.merges == self._merges_before and not rolls_back else None,
             past=Past(),
             weights_from=() if has_checkpoint else settings.weights_from,
-            least_epoch=run.learners_epoch + 1,
+            least_epoch=run.history.learners_epoch + 1,
             verifies=not rolls_back,  # this process has just written the checkpoint
         )
 

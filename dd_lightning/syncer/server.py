@@ -390,7 +390,7 @@ class SyncerServer:
             self._odd.saw(self._channel.peer_address(session), NOT_A_SHARD, now)
             self._channel.odd(session)
             return
-        if session not in self._core.run.sessions:
+        if session not in self._core.run.arrivals.sessions:
             reason = f"{type(message).__name__} without having joined"
             self._odd.saw(self._channel.peer_address(session), reason, now)
             self._channel.odd(session)
@@ -401,7 +401,7 @@ class SyncerServer:
                 payload = self._tensors(message, arrival.payload)
             except PayloadError as error:
                 if self._core.refuse_payload(session, message, error.reason, now):
-                    learner, _ = self._core.run.sessions[session]
+                    learner, _ = self._core.run.arrivals.sessions[session]
                     log.warning("learner %s: payload refused: %s", learner, error)
                 return
         self._core.receive(session, message, now, payload)
@@ -530,7 +530,7 @@ class SyncerServer:
                 if not isinstance(action, Merge | WriteCheckpoint | CopyToMirror | Done):
                     self._act(action, now)
             run = self._core.run
-            for learner in sorted({account.learner for account in run.accounts.values()}):
+            for learner in sorted({account.learner for account in run.tokens.accounts.values()}):
                 fields = {"learner": learner, "fragments": run.ledger(learner)}
                 self._feed.write("ledger", now, fields)
         self.outcome = Done(status, reason)

@@ -25,14 +25,14 @@ class SiteNews:
         self.reports = SiteReports(
             run_dir,
             warn=lambda text: run.warn_once(text, text),
-            known=lambda: run.warned.values(),
+            known=lambda: run.notices.warned.values(),
             set_problem=self._set_problem,
             note=lambda text: run.note(text),
             explain=lambda *absence: run.attendance.explain(*absence),
         )
 
     def _set_problem(self, key: str, text: str) -> None:
-        if text != self._run.warned.get(key):
+        if text != self._run.notices.warned.get(key):
             self._run.end_problem(key)
         if text:
             self._run.report_problem(key, text)
@@ -43,8 +43,8 @@ class SiteNews:
             return
         run = self._run
         run.attendance.follow_keys(allowed, now)
-        for site in run.revoked:  # it can no longer report that its problem is over
-            for key in [key for key in run.problems if key.startswith(f"site {site} ")]:
+        for site in run.exits.revoked:  # it can no longer report that its problem is over
+            for key in [key for key in run.notices.problems if key.startswith(f"site {site} ")]:
                 run.end_problem(key)
         for site, absence in run.attendance.absent().items() if run.config.planned else ():
             reason = ""

@@ -31,3 +31,7 @@ def play(fleet, is_large=False):
         fleet.run().check()
         if fleet.more_steps:
             fleet.extend(fleet.more_steps).run().check()
+
+
+def play_seed(seed):
+    play(drawn_fleet(seed), is_large=seed % 4 == 1)

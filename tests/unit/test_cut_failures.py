@@ -98,3 +98,16 @@ def test_a_cut_that_its_syncer_does_not_survive_does_not_exist() -> None:
     fleet.at(22.0, lambda _: fleet.kill_syncer(3.0))
     fleet.run()
     assert not fleet.cuts.done and fleet.done is not None
+
+
+def test_a_part_of_a_cut_that_a_rollback_has_undone_trains_on_from_the_global_weights() -> None:
+    fleet = fleet_of(2)
+    fleet.at(30.0, lambda t: fleet.cut_taker.request(t))
+    fleet.run(40)
+    fleet.kill("1")
+    fleet.roll_back(back_after=1.0, older=9)
+    fleet.at(43.0, lambda t: fleet.start("1", t, part=fleet.cuts.parts["c1", "1"]))
+    fleet.run().finish()
+    rows = [row for row in fleet.events("contribution") if row["learner"] == "1"]
+    verdicts = {row["verdict"] for row in rows if row["t_s"] > 43}
+    assert "accepted" in verdicts and "counters" not in verdicts

@@ -53,7 +53,7 @@ def roster(run: RunState, members: Sequence[Member], number: int, now: float) ->
     for part in map(links.part, members):
         if part.bits:
             part.kept.add(fragment)
-    if fragment in run.reanchor:  # uploads are whole then, and the round waits for them
+    if fragment in run.fragments.reanchor:  # uploads are whole then, and the round waits for them
         return [
             member
             for member in members
@@ -95,7 +95,7 @@ def has_late_work(run: RunState, member: Member, fragment: int) -> bool:
 
 def upload_bits(run: RunState, member: Member, fragment: int) -> int:
     """Return `Pull.bits` for the learner's next upload of a fragment."""
-    is_whole = fragment in run.reanchor and not has_late_work(run, member, fragment)
+    is_whole = fragment in run.fragments.reanchor and not has_late_work(run, member, fragment)
     if is_whole or holding.is_pulled_as_held(member, fragment):
         return 0
     part = run.links.part(member)

@@ -53,7 +53,7 @@ class LastMerge(SyncerPlugin):
         first = [member for member in run.in_state(JOINING) if not member.start_step]
         times += [member.joined_s + timeouts.round for member in first]
         return times + [
-            at_s + min(timeouts.rejoin, timeouts.lease) for at_s in run.lost_at.values()
+            at_s + min(timeouts.rejoin, timeouts.lease) for at_s in run.exits.lost_at.values()
         ]
 
     def begin(self) -> None:

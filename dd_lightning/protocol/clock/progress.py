@@ -56,7 +56,7 @@ class RunProgress:
     def begin_anew(self, position: int) -> None:
         """Reset the run's progress to `position`, as the syncer begins another training."""
         self.run.progress = position
-        self.run.is_at_its_end = False
+        self.run.exits.is_at_its_end = False
         self.end = None
 
     def place(self, member: Member) -> int | None:
@@ -77,7 +77,7 @@ class RunProgress:
             run.progress = max(run.progress, own)
         target = self.speed.target(member)
         length = join.max_steps or math.inf
-        if target >= length and not own and run.joins[member.learner] == 1:
+        if target >= length and not own and run.arrivals.joins[member.learner] == 1:
             run.warn_once(
                 f"after the end {member.learner}",
                 f"learner {member.learner} came when the run had made its {length} steps, so it "
@@ -210,7 +210,7 @@ class RunProgress:
         if reached > run.progress and not run.sizes.are_all_present:
             trained = self.speed.tokens_per_s * run.step_s / self.speed.worth
             forgone = max(0.0, run.sizes.step_tokens - trained)
-            run.forgone_tokens += (reached - run.progress) * forgone
+            run.tokens.forgone += (reached - run.progress) * forgone
         if reached > run.progress and self.speed.counts_steps(voters[0]):
             self.speed.count_missed(reached - run.progress)
         run.progress = max(run.progress, reached)
@@ -262,7 +262,7 @@ class RunProgress:
     def _name_missing_steps(self, member: Member, why: str, remedy: str) -> None:
         run = self.run
         join = member.join
-        if max(join.epoch, join.state_epoch) < run.rollback_epoch:
+        if max(join.epoch, join.state_epoch) < run.history.rollback_epoch:
             run.warn_once(
                 f"not repeated {member.learner}",
                 f"learner {member.learner} {why}, so it does not repeat the steps that the "
@@ -312,7 +312,7 @@ class RunProgress:
             tell_s = now + max(self.speed.slack, PATIENCE * left) * self.run.step_s
             waits_s = {peer.learner: self.speed.pauses.wait_s(peer) for peer in run.live}
             self.end = End(now, position, member.join.max_steps, tell_s, waits_s)
-            run.is_at_its_end = all(map(self.ends, run.members.values()))
+            run.exits.is_at_its_end = all(map(self.ends, run.members.values()))
 
     def ends(self, member: Member) -> bool:
         """Return whether the run's end is also the end of this learner's schedule."""

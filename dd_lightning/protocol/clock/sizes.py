@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from dd_lightning.protocol.bandwidth.links import LinkedRun
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import MOST_SIZES, Size
+from dd_lightning.protocol.run_parts import Exits
 
 MAJORITY = 0.45  # of the tokens; just under half, so that either of two equal halves is enough
 SMALL = 0.5  # of the run's batch: a step with fewer tokens counts only as its share of a step
@@ -23,8 +24,7 @@ class SizedRun(LinkedRun, Protocol):
     """What `Sizes` uses of the `RunState` that holds it."""
 
     started: bool
-    finished_learners: set[str]
-    revoked: set[str]
+    exits: Exits
 
 
 def size_of(member: Member) -> Size:
@@ -93,7 +93,7 @@ class Sizes:
     def learn(self, sizes: Iterable[Sequence[Any]]) -> None:
         """Take sizes from a checkpoint or a learner, except for those measured here."""
         told = [Size(*fields) for fields in sizes if fields[0] not in self._present]
-        told = [size for size in told if size.learner not in self.run.finished_learners]
+        told = [size for size in told if size.learner not in self.run.exits.finished]
         self._keep([*self._known.values(), *told])
 
     def forget(self, learner: str) -> None:
@@ -107,7 +107,9 @@ class Sizes:
 
     def recount(self) -> None:
         """Derive all figures from the known sizes, as is needed after a key was revoked."""
-        expected = [size for size in self._known.values() if size.learner not in self.run.revoked]
+        expected = [
+            size for size in self._known.values() if size.learner not in self.run.exits.revoked
+        ]
         self._expected = {size.learner: size for size in expected}
         self._tokens_per_s = sum(size.tokens_per_s for size in expected)
         if self._tokens_per_s:

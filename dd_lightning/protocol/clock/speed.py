@@ -138,8 +138,10 @@ class RunSpeed:
         for name in run.config.planned:
             share = run.sizes.share_of(name)
             if name in run.members and run.members[name].join.continues and share is None:
-                run.missed_steps.pop(name, None)  # it has trained while the syncer was away
+                run.tokens.missed_steps.pop(name, None)  # it has trained while the syncer was away
             elif share is not None:
-                run.forgone_tokens += run.missed_steps.pop(name, 0) * share * run.sizes.step_tokens
-            elif name not in run.revoked and name not in run.finished_learners:
-                run.missed_steps[name] = run.missed_steps.get(name, 0) + steps
+                run.tokens.forgone += (
+                    run.tokens.missed_steps.pop(name, 0) * share * run.sizes.step_tokens
+                )
+            elif name not in run.exits.revoked and name not in run.exits.finished:
+                run.tokens.missed_steps[name] = run.tokens.missed_steps.get(name, 0) + steps

@@ -17,7 +17,7 @@ SILENT_S = 5.0  # a newcomer that has not asked again for so long has left the q
 
 
 class DataSlots:
-    """Keeps `RunState.slots`."""
+    """Keeps `Arrivals.slots`."""
 
     def __init__(self, run: RunState) -> None:
         self.run = run
@@ -31,7 +31,7 @@ class DataSlots:
         """
         run = self.run
         count = self.run.config.num_data_slots
-        slot = run.slots.get(join.learner)
+        slot = run.arrivals.slots.get(join.learner)
         if slot is None:
             self._free_one(range(count), join.learner, now, self._line_up(join, now))
             slot = self._choose(join)
@@ -60,7 +60,7 @@ class DataSlots:
             is_limited = run.config.algorithm.max_learners is not None
             if is_limited or self.retry_s(now) or slot >= count + MOST_SHARING:
                 return False
-        run.slots[join.learner] = slot
+        run.arrivals.slots[join.learner] = slot
         self._promised.pop(join.learner, None)
         self._queue.pop(join.learner, None)
         if slot >= count:
@@ -76,7 +76,7 @@ class DataSlots:
             return
         cause = (
             "has lost its data slot to a newcomer"
-            if learner in run.generations
+            if learner in run.arrivals.generations
             else "was not planned"
         )
         run.warn_once(
@@ -89,7 +89,9 @@ class DataSlots:
         """Return for how long it is worth asking again, since a slot may become free; or 0."""
         config = self.run.config
         holders = [
-            learner for learner, slot in self.run.slots.items() if slot < config.num_data_slots
+            learner
+            for learner, slot in self.run.arrivals.slots.items()
+            if slot < config.num_data_slots
         ]
         holders = [learner for learner in holders if not self._is_kept_for(learner, now)]
         waits = [at_s - now for at_s in map(self._free_from_s, holders) if at_s < math.inf]
@@ -106,11 +108,13 @@ class DataSlots:
         run = self.run
         timeouts = self.run.config.timeouts
         if (member := run.members.get(learner)) is None:  # only the checkpoint knows it
-            return run.first_join_s + timeouts.reanchor * (learner not in run.finished_learners)
+            return run.arrivals.first_join_s + timeouts.reanchor * (
+                learner not in run.exits.finished
+            )
         if member.live:
             return math.inf
-        if learner in run.lost_at:
-            return run.lost_at[learner] + timeouts.rejoin
+        if learner in run.exits.lost_at:
+            return run.exits.lost_at[learner] + timeouts.rejoin
         return member.reported_s
 
     def _is_kept_for(self, learner: str, now: float) -> bool:
@@ -120,20 +124,24 @@ class DataSlots:
         """
         run = self.run
         may_share = run.config.algorithm.max_learners is None
-        is_done = learner in run.revoked or learner in run.finished_learners
+        is_done = learner in run.exits.revoked or learner in run.exits.finished
         if is_done or not (may_share and learner in run.config.planned):
             return False
         member = run.members.get(learner)
-        left_s = run.first_join_s if member is None else member.reported_s
+        left_s = run.arrivals.first_join_s if member is None else member.reported_s
         return now < left_s + run.config.timeouts.rejoin
 
     def _free_one(self, slots: range, newcomer: str, now: float, ahead: int = 0) -> None:
         """If all of these slots are taken, free that of the learner which is gone longest,
         provided that enough are left for the newcomers ahead."""
         run = self.run
-        if not self._promised_to_others(newcomer).union(run.slots.values()).issuperset(slots):
+        if (
+            not self._promised_to_others(newcomer)
+            .union(run.arrivals.slots.values())
+            .issuperset(slots)
+        ):
             return
-        holders = [learner for learner, slot in run.slots.items() if slot in slots]
+        holders = [learner for learner, slot in run.arrivals.slots.items() if slot in slots]
         gone = [learner for learner in holders if self._free_from_s(learner) <= now]
         gone = [learner for learner in gone if not self._is_kept_for(learner, now)]
         if len(gone) > ahead:
@@ -145,21 +153,22 @@ class DataSlots:
         A restarted syncer may still have the slot under the name of the learner's predecessor.
         """
         is_decided = join.generation > 0  # by an earlier start
-        for learner, slot in list(self.run.slots.items()):
+        for learner, slot in list(self.run.arrivals.slots.items()):
             if is_decided and slot == join.data_slot and self._free_from_s(learner) < math.inf:
                 self._release(learner)
 
     def _release(self, learner: str) -> None:
         run = self.run
-        del run.slots[learner]
-        run.generations[learner] = run.generations.pop(learner)  # the latest to be replaced
+        del run.arrivals.slots[learner]
+        generations = run.arrivals.generations
+        generations[learner] = generations.pop(learner)  # the latest to be replaced
 
     def _promised_to_others(self, learner: str) -> set[int]:
         return {slot for name, slot in self._promised.items() if name != learner}
 
     def _choose(self, join: Join) -> int:
         """Return the slot that was asked for, that of the learner's number, or the first free."""
-        taken = set(self.run.slots.values())
+        taken = set(self.run.arrivals.slots.values())
         count = self.run.config.num_data_slots
         promised = self._promised_to_others(join.learner)
         for slots in (

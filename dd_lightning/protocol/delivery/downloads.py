@@ -117,7 +117,7 @@ class Downloads:
                 member.generation,
                 fragment,
                 version,
-                run.made_by[fragment],
+                run.fragments.made_by[fragment],
                 member.account.merged_upto[fragment],
                 since,
                 name,

@@ -41,7 +41,7 @@ class FirstDownload(SyncerPlugin):
     def uploaded(self, fragment: int, digest: str) -> None:
         """Record a fragment of version 0, which its uploader holds."""
         self._digests[fragment] = digest
-        if uploader := self.run.members.get(self.run.initial_from or ""):
+        if uploader := self.run.members.get(self.run.first_weights.learner or ""):
             uploader.own_digests[fragment] = digest
 
     def waits_for(self, member: Member) -> bool:

@@ -21,7 +21,7 @@ SPEEDUP = 2.0  # a learner takes over if it finishes this many times sooner
 
 
 class FirstUpload:
-    """Follows the upload of the learner `run.initial_from`."""
+    """Follows the upload of the learner `run.first_weights.learner`."""
 
     def __init__(self, run: RunState) -> None:
         self.run = run
@@ -40,9 +40,9 @@ class FirstUpload:
     def restart(self) -> None:
         """Forget the upload so far, because another process begins it again."""
         if self._digests:
-            first = self.run.members.get(self.run.initial_from or "")
+            first = self.run.members.get(self.run.first_weights.learner or "")
             known = (first.own_digests if first else {}) | self._digests
-            self._given_up = self.run.initial_from, known
+            self._given_up = self.run.first_weights.learner, known
         self._digests.clear()
         self._fragment_s = math.inf
 
@@ -53,14 +53,14 @@ class FirstUpload:
         self._digests[message.fragment] = message.payload.digest
         first, known = self._given_up
         is_other = known.get(message.fragment) not in (None, message.payload.digest)
-        if is_other and first != run.initial_from:
+        if is_other and first != run.first_weights.learner:
             run.warn_once(
                 "first weights replaced",
                 f"learner {first} was lost while it uploaded the first weights, and the different "
-                f"ones of learner {run.initial_from} replace them. If only learner {first} had "
-                "loaded pretrained weights, start the run again",
+                f"ones of learner {run.first_weights.learner} replace them. If only learner "
+                f"{first} had loaded pretrained weights, start the run again",
             )
-        self._fragment_s = min(self._fragment_s, now - run.initial_heard_s)
+        self._fragment_s = min(self._fragment_s, now - run.first_weights.heard_s)
         if now >= self._told_s + run.config.timeouts.heartbeat:
             self._told_s = now
             for member in run.live:
@@ -83,10 +83,10 @@ class FirstUpload:
         if SPEEDUP * (now - asked_s) * len(run.versions) >= self._remaining_s:
             return False
         slow = (
-            f"learner {run.initial_from} needs {self._remaining_s:.0f} s more to upload the first "
-            f"weights. Learner {member.learner} has a faster link"
+            f"learner {run.first_weights.learner} needs {self._remaining_s:.0f} s more to upload "
+            f"the first weights. Learner {member.learner} has a faster link"
         )
-        first = run.members[run.initial_from or ""].own_digests
+        first = run.members[run.first_weights.learner or ""].own_digests
         if len(first) < len(run.versions) or not member.own_digests:
             return False  # the checksums of a small model are not asked for
         if member.own_digests == first and probe.payload.digest == self._digests[probe.fragment]:

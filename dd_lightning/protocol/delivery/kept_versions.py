@@ -12,7 +12,7 @@ KEPT_VERSIONS = 4  # of a fragment, which the syncer keeps so that differences c
 
 
 class KeptVersions:
-    """Keeps `RunState.kept_from`, and tells the driver what it may forget."""
+    """Keeps `Fragments.kept_from`, and tells the driver what it may forget."""
 
     def __init__(self, run: RunState, downloads: Downloads) -> None:
         self.run = run
@@ -25,7 +25,7 @@ class KeptVersions:
     def keeps(self, fragment: int, base: Version, coming: int = 0) -> bool:
         """Whether that version is still kept after so many `coming` merges."""
         epoch, newest = self.run.versions[fragment]
-        oldest = max(self.run.kept_from[fragment], newest + coming - KEPT_VERSIONS + 1)
+        oldest = max(self.run.fragments.kept_from[fragment], newest + coming - KEPT_VERSIONS + 1)
         return base[0] == epoch and base[1] >= oldest
 
     def forget_older(self, fragment: int) -> None:
@@ -35,15 +35,15 @@ class KeptVersions:
         held = [
             version for member in run.members.values() for version in self._needed(member, fragment)
         ]
-        uploads = [upload for given in run.early.values() for upload in given.values()]
-        uploads += run.final_inbox.get(fragment, {}).values()
+        uploads = [upload for given in run.book.early.values() for upload in given.values()]
+        uploads += run.book.final_inbox.get(fragment, {}).values()
         uploads += [upload for round_ in run.book.of(fragment) for upload in round_.ordered()]
         for header in (upload.header for upload in uploads):
             if isinstance(header, ContributionHeader) and header.fragment == fragment:
                 held.append(header.base)
         oldest = min((version for version in held if version[0] == run.epoch), default=None)
-        if oldest is not None and oldest[1] > run.kept_from[fragment]:
-            run.kept_from[fragment] = oldest[1]
+        if oldest is not None and oldest[1] > run.fragments.kept_from[fragment]:
+            run.fragments.kept_from[fragment] = oldest[1]
             run.actions.append(Forget(fragment, oldest))
 
     def _needed(self, member: Member, fragment: int) -> list[Version]:

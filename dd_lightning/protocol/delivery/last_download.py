@@ -32,7 +32,9 @@ class LastDownloads(SyncerPlugin):
             version = run.versions[fragment]
             upto = member.account.merged_upto[fragment]
             to = member.session, member.generation
-            run.actions.append(SendFragment(*to, fragment, version, run.made_by[fragment], upto))
+            run.actions.append(
+                SendFragment(*to, fragment, version, run.fragments.made_by[fragment], upto)
+            )
 
 
 class DownloadingLink(LearnerLink):

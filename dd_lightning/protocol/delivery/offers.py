@@ -48,7 +48,7 @@ class Offers:
         for fragment, (held, newest) in enumerate(zip(member.versions, run.versions, strict=True)):
             if held < newest:
                 holding.change(member, fragment, Event.MISSED)
-            elif held > newest or fragment in run.reanchor:
+            elif held > newest or fragment in run.fragments.reanchor:
                 holding.change(member, fragment, Event.RETURNED)
         run.survivors.weigh(member, has_returned=True)
         for fragment in holding.withheld_from(member) if run.initialized else ():
@@ -62,7 +62,7 @@ class Offers:
         """
         run = self.run
         self._release_late(member, fragment)
-        if run.survivors.carries(member, fragment) or fragment in run.reanchor:
+        if run.survivors.carries(member, fragment) or fragment in run.fragments.reanchor:
             return
         is_thin = run.links.part(member).takes_turns
         if is_thin or self.downloads.copies.holds_rounded(member, fragment):

@@ -58,11 +58,11 @@ class Intake:
             # base will be forgotten by then, so the learner is asked for its values instead.
             is_kept = self.rounds.kept.will_keep(fragment, header.base)
             if is_kept or header.bits or header.payload.kind != "delta":
-                run.final_inbox.setdefault(fragment, {})[member.learner] = held
+                run.book.final_inbox.setdefault(fragment, {})[member.learner] = held
             elif fragment in member.finals:
                 member.finals[fragment].needs_values = True
         elif header.round >= book.next_round and header.unasked:
-            run.early.setdefault(header.round, {})[member.learner] = held
+            run.book.early.setdefault(header.round, {})[member.learner] = held
             if round_ is not None:  # it is past that round's step and answers no pull of it
                 self.rounds.strike(round_, member.learner, now)
         elif member.account.merged_upto[fragment] != header.key:
@@ -154,7 +154,7 @@ class Intake:
         """
         run = self.run
         if reason != DEFERRED:
-            run.refusals += 1
+            run.notices.refusals += 1
         key = (member.learner, reason)
         in_full = self.rounds.refused.has_row(key, member.learner, f"contribution: {reason}", now)
         if in_full:

@@ -32,7 +32,7 @@ class LostWork:
             any(
                 round_.was_asked(learner) or learner in round_.awaiting for round_ in run.book.all()
             )
-            or any(learner in inbox for inbox in run.final_inbox.values())
+            or any(learner in inbox for inbox in run.book.final_inbox.values())
             or any(member.learner == learner for member, _ in self.waiting_applies.values())
         )
 
@@ -45,12 +45,12 @@ class LostWork:
             if fragment not in busy and not run.is_postponed(cut):
                 member.account.advance(fragment, settled, cause, run.book_loss)
                 del self.waiting_applies[incarnation, fragment, settled]
-        ended = [account for account in run.accounts.values() if account.ended]
+        ended = [account for account in run.tokens.accounts.values() if account.ended]
         if not ended:
             return
         unbooked = {incarnation for incarnation, _, _ in self.waiting_applies}
         held = [held for round_ in run.book.all() for held in round_.ordered()]
-        for inbox in run.final_inbox.values():
+        for inbox in run.book.final_inbox.values():
             held += inbox.values()
         unbooked |= {contribution.incarnation for contribution in held}
         for account in ended:

@@ -49,10 +49,10 @@ class Results:
                 self._refuse_at_close(held, rejected[held.learner], evidence, now)
                 continue
             header = held.work
-            account = run.accounts[held.incarnation]
+            account = run.tokens.accounts[held.incarnation]
             account.merge(fragment, key, header.odometer, header.tokens, run.book_loss)
             run.health.merged(held.learner)
-            steps = run.contains[fragment]
+            steps = run.fragments.contains[fragment]
             steps[held.learner] = max(steps.get(held.learner, 0), header.step)
             record_contribution(self.run, held, "accepted", staleness.get(held.learner))
         if DEFERRED in rejected.values():
@@ -71,8 +71,8 @@ class Results:
             run.lineage.merged(merge, used, step, run.links.stretch)
             run.shortfalls.merged(fragment, before.tokens, source)
             run.versions[fragment] = merge.version
-            run.made_by[fragment] = key
-            run.reanchor.discard(fragment)
+            run.fragments.made_by[fragment] = key
+            run.fragments.reanchor.discard(fragment)
             self.rounds.downloads.copies.merged(
                 fragment, merge.downloads, [run.members[c.learner] for c in used]
             )
@@ -96,7 +96,7 @@ class Results:
         the end undo the averaging, most where learners' data differ or repeat."""
         run = self.run
         learner = used[0].learner
-        is_lone = len(used) == 1 and len(run.training) == 1 and run.finished_learners - {learner}
+        is_lone = len(used) == 1 and len(run.training) == 1 and run.exits.finished - {learner}
         self.lone_merges = self.lone_merges + 1 if is_lone else 0
         if self.lone_merges == LONE_MERGES * len(run.versions):
             run.note(
@@ -111,7 +111,7 @@ class Results:
         if member.generation == header.generation and member.live:
             self.intake.refuse(member, header, reason, now, evidence)
         else:
-            self.run.refusals += 1
+            self.run.notices.refusals += 1
             record_contribution(self.run, replace(held, weight=0.0), reason)
 
     def delivered(self, fragment: int, version: int, now: float) -> None:

@@ -76,7 +76,7 @@ def record_merge(
         warm_up=asdict(merge.warm_up) if merge.warm_up.learners else {},
         downloads={name: value for name, value in asdict(merge.downloads).items() if value},
         opened_s=round_.opened_s,
-        clock=dict(sorted(run.contains[merge.fragment].items())),
+        clock=dict(sorted(run.fragments.contains[merge.fragment].items())),
         **({"logged": dict(result.logged)} if result.logged else {}),
     )
     for learner in round_.roster:

@@ -40,7 +40,7 @@ class Remarks(SyncerPlugin):
         text = "".join(letter if letter.isprintable() else " " for letter in message.text)
         key = f"remark {text}"
         if message.is_note:
-            if text not in self.run.notes and self._said[member.learner] < MOST_REMARKS:
+            if text not in self.run.notices.notes and self._said[member.learner] < MOST_REMARKS:
                 self._said[member.learner] += 1
                 self.run.note(text)
         elif len(self._standing.setdefault(member.learner, set())) < MOST_REMARKS:

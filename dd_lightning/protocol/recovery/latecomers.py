@@ -31,7 +31,7 @@ def without_latecomers(
     """
     links = run.links
     most_missed = _most_missed(run)
-    if passed_steps <= most_missed or fragment in run.reanchor:
+    if passed_steps <= most_missed or fragment in run.fragments.reanchor:
         return members
     steps = {}  # how many of the passed steps each learner's unmerged work spans
     tokens = {}  # its tokens in that span
@@ -61,7 +61,9 @@ def diluting(
     A recovery over good links keeps them: it is soon over, so all fragments get the same average.
     """
     fragment = uploads[0].work.fragment
-    is_recovery = fragment in run.reanchor or run.lineage.next(fragment, uploads).source is not None
+    is_recovery = (
+        fragment in run.fragments.reanchor or run.lineage.next(fragment, uploads).source is not None
+    )
     passed_steps = stretch * run.config.algorithm.sync_every
     if not run.links.adapts or not (is_recovery or passed_steps > _most_missed(run)):
         return []

@@ -162,7 +162,7 @@ class Shortfalls:
         if holder is not None:
             self._count_on(self._compare(holder, fragments), reached, True)
             self._count_on(self._claim_unrecovered(holder), reached, True)
-        elif (run.merges or run.resumed) and reached - run.progress >= self._usual_steps:
+        elif (run.merges or run.history.resumed) and reached - run.progress >= self._usual_steps:
             self._count_on(fragments, reached, False)
 
     def _claim_unrecovered(self, holder: Member) -> list[int]:
@@ -232,7 +232,7 @@ class Shortfalls:
             if tokens > (NEAR + 1) * round_tokens(run):
                 self._lost[fragment] = (step, reached, tokens)
             elif not self._lost:
-                for key in [key for key in run.warned if key.startswith("lacks ")]:
+                for key in [key for key in run.notices.warned if key.startswith("lacks ")]:
                     run.end_problem(key)
                 run.note("the steps that the model lacked are recovered")
         for learner, held in list(self._given_up.items()):
@@ -275,7 +275,7 @@ class Shortfalls:
     def _name(self, fragment: int, claim: Claim, missing: int) -> None:
         run = self.run
         if claim.reached == claim.step:
-            key = f"not taken {claim.learner} {run.joins.get(claim.learner)}"
+            key = f"not taken {claim.learner} {run.arrivals.joins.get(claim.learner)}"
             run.warn_once(key, NOT_TAKEN.format(learner=claim.learner, tokens=missing))
             return
         first, _, earlier = self._lost.get(fragment, (claim.step, 0, 0))
@@ -293,8 +293,8 @@ class Shortfalls:
         """Whether some fragment still waits for steps: of the outage, or of a slow recovery."""
         run = self.run
         oldest = run.progress - (NEAR + 1) * run.config.algorithm.sync_every
-        fragments = self._recovered | run.reanchor
-        if run.resumed:  # its learners train on while the first round waits for the others
+        fragments = self._recovered | run.fragments.reanchor
+        if run.history.resumed:  # its learners train on while the first round waits for the others
             fragments |= run.lineage.as_restored()
         is_slow = any(run.lineage.contents(fragment).step < oldest for fragment in fragments)
         return is_slow or any(claim.reached > claim.step for claim in self._claims.values())

@@ -20,8 +20,9 @@ from dd_lightning.protocol.accounts import DataPositions
 from dd_lightning.protocol.bandwidth.links import Links
 from dd_lightning.protocol.clock.sizes import SizedRun, Sizes
 from dd_lightning.protocol.members import FINISHING, GONE, TRAINING, Member
-from dd_lightning.protocol.messages import Contribution, Join, RoundKey
+from dd_lightning.protocol.messages import Contribution, Join
 from dd_lightning.protocol.recovery.lineage import FAR, MARGIN, NEAR, Lineage, Weights
+from dd_lightning.protocol.run_parts import Arrivals, History, Notices
 
 MOST_MISSES = 4  # rounds in a row that wait in vain for a survivor, before it is given up
 AWAITED = "awaited"  # key of the problem
@@ -41,14 +42,11 @@ class RestartedRun(SizedRun, Protocol):
     survivors: Survivors
     sizes: Sizes
     merges: int
-    made_by: list[RoundKey]
     positions: DataPositions
-    reanchor: set[int]
-    joins: dict[str, int]
-    warned: dict[str, str]
     initialized: bool
-    resumed: bool
-    first_join_s: float
+    arrivals: Arrivals
+    history: History
+    notices: Notices
 
     def report_problem(self, key: str, text: str) -> None: ...
 
@@ -103,7 +101,7 @@ class Survivors:
 
     def since_version(self, member: Member, fragment: int) -> int:
         """Return the learner's tokens since its upload to the newest version; 0 without one."""
-        is_in = member.account.merged_upto[fragment] == self.run.made_by[fragment]
+        is_in = member.account.merged_upto[fragment] == self.run.fragments.made_by[fragment]
         return member.account.pending(fragment) if is_in else 0
 
     def has_trained_on(self, member: Member, fragment: int) -> bool:
@@ -206,11 +204,11 @@ class Survivors:
     def _all_are_back_by_s(self) -> float:
         """Until when all that trained are awaited. Sites whose files are copied by hand return one
         by one, so each return begins that wait anew."""
-        last_s = max(self._returned_s.values(), default=self.run.first_join_s)
+        last_s = max(self._returned_s.values(), default=self.run.arrivals.first_join_s)
         return last_s + self.run.config.timeouts.reanchor
 
     def deadlines(self) -> list[float]:
-        most_by_s = self.run.first_join_s + self.run.config.timeouts.recovery_s
+        most_by_s = self.run.arrivals.first_join_s + self.run.config.timeouts.recovery_s
         return [self._all_are_back_by_s, most_by_s] if self.awaited else []
 
     def _find_awaited(self, now: float) -> list[str]:
@@ -223,7 +221,7 @@ class Survivors:
             self._returned_s.setdefault(member.learner, member.joined_s)
         back = [member for member in run.live if member.state in (TRAINING, FINISHING)]
         awaited = []
-        if now < run.first_join_s + timeouts.recovery_s:
+        if now < run.arrivals.first_join_s + timeouts.recovery_s:
             awaited = run.sizes.missing(back, timeouts.round)
         if not awaited and now < self._all_are_back_by_s and self._needs_all(back):
             left = [member for member in run.members.values() if member.state == GONE]
@@ -242,7 +240,7 @@ class Survivors:
         run = self.run
         timeouts = self.run.config.timeouts
         before = self.awaited
-        is_early = run.resumed and not run.started
+        is_early = run.history.resumed and not run.started
         self.awaited = self._find_awaited(now) if self.may_wait and is_early else []
         if self.awaited != before:
             run.end_problem(AWAITED)

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
 from dd_lightning.protocol.messages import ContributionHeader, Join, Version
+from dd_lightning.protocol.run_parts import Fragments
 from dd_lightning.protocol.safeguards.guard import NORM, Finding
 
 KEPT_OUT = "kept out"
@@ -30,7 +31,7 @@ class WatchedRun(Protocol):
     config: SyncerConfig
     members: dict[str, Member]
     versions: list[Version]
-    reanchor: set[int]
+    fragments: Fragments
     progress: int
 
     def by_learner(self, table: Any) -> Any: ...
@@ -83,7 +84,9 @@ class Health:
         if not record.in_a_row:
             record.first_step = header.step
         # Until a rebuilt run has re-anchored, a reload may bring the faulty weights back.
-        is_relapse = abs(header.step - record.counted_step) >= EPISODE and not run.reanchor
+        is_relapse = (
+            abs(header.step - record.counted_step) >= EPISODE and not run.fragments.reanchor
+        )
         if counts := is_relapse or not record.in_a_row:
             record.in_a_row = record.in_a_row + 1
             record.counted_step = header.step

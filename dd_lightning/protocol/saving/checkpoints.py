@@ -86,9 +86,9 @@ class Checkpoints:
         self._awaited: dict[str, tuple[int, int]] = {}  # by finished learner: generation, merges
         self.write = Job()
         self.copy = Job(wanted=True)  # the mirror learns of this start at once
-        is_restored = run.restored_training is not None
+        is_restored = run.history.restored_training is not None
         self.saved_merges = run.merges if is_restored else -1  # in the newest checkpoint
-        self.saved_finished = set(run.finished_learners)  # learners that it knows to be done
+        self.saved_finished = set(run.exits.finished)  # learners that it knows to be done
         self._asked_merges = -1  # in the one that is being written
         self.every_s = self._interval_s()  # as it was last planned
         self._due_s = 0.0
@@ -215,7 +215,7 @@ class Checkpoints:
         """
         run = self.run
         generation = run.members[learner].generation
-        if run.is_at_its_end or self._awaited.get(learner, (0, 0))[0] != generation:
+        if run.exits.is_at_its_end or self._awaited.get(learner, (0, 0))[0] != generation:
             self._awaited[learner] = (generation, run.merges)
         return self._awaited[learner][1]
 

@@ -11,7 +11,8 @@ from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from dd_lightning.protocol.members import LOST, Member
-from dd_lightning.protocol.recovery.survivors import RestartedRun, Survivors
+from dd_lightning.protocol.recovery.survivors import RestartedRun
+from dd_lightning.protocol.run_parts import Tokens
 from dd_lightning.protocol.sites.site_states import (
     CRASHED,
     LEFT,
@@ -55,12 +56,7 @@ class Absence(NamedTuple):
 class AttendedRun(RestartedRun, Protocol):
     """What `Attendance` uses of the `RunState` that holds it."""
 
-    slots: dict[str, int]
-    generations: dict[str, int]
-    lost_at: dict[str, float]
-    missed_steps: dict[str, int]
-    revoked_s: float
-    survivors: Survivors
+    tokens: Tokens
 
     @property
     def is_done(self) -> bool: ...
@@ -83,29 +79,31 @@ class Attendance:
     def names(self) -> set[str]:
         """Return the planned and the known learners, as far as they have names."""
         run = self.run
-        taken = set(run.slots.values())
+        taken = set(run.arrivals.slots.values())
         # An old checkpoint may lack learners of which only the others have told.
         heard_of = {size.learner for size in run.sizes.largest if size.slot not in taken}
         added = self._had_key if run.config.planned else ()  # `add-site` makes a key
-        reported = self._absences.keys() - run.generations.keys()  # before their first join
-        return {*run.config.planned, *run.slots, *heard_of, *added, *reported}
+        reported = self._absences.keys() - run.arrivals.generations.keys()  # before they join
+        return {*run.config.planned, *run.arrivals.slots, *heard_of, *added, *reported}
 
     def unnamed_slots(self) -> list[int]:
         """Return the data slots of planned learners whose names only their first join will tell."""
         run = self.run
         count = 0 if run.config.planned else run.config.learners or 0
-        free = sorted(set(range(count)) - set(run.slots.values()))
+        free = sorted(set(range(count)) - set(run.arrivals.slots.values()))
         return free[: max(0, count - len(self.names()))]
 
     def absent(self) -> dict[str, Absence]:
         """Return the learners of the list that are not connected, finished or stopped."""
         run = self.run
         present = {name for name, member in run.members.items() if member.live or member.released}
-        names = self.names() - present - run.finished_learners
+        names = self.names() - present - run.exits.finished
         return {name: self._absence(name) for name in sorted(names)}
 
     def _absence(self, name: str) -> Absence:
-        has_trained = name in self.run.generations or self.run.sizes.share_of(name) is not None
+        has_trained = (
+            name in self.run.arrivals.generations or self.run.sizes.share_of(name) is not None
+        )
         return self._absences.get(name, Absence(NOT_BACK if has_trained else NOT_JOINED))
 
     def is_added(self, name: str) -> bool:
@@ -120,12 +118,12 @@ class Attendance:
 
     def joined(self, name: str, is_new_process: bool) -> None:
         """End a learner's absence. A crash is worth a warning, however soon it is mended."""
-        if is_new_process and name in self.run.lost_at and name not in self._warned:
+        if is_new_process and name in self.run.exits.lost_at and name not in self._warned:
             self._warn(name, f"learner {name} has crashed, and was started again. Look at its log")
         self._absences.pop(name, None)
         self._since_s.pop(name, None)
         self._crashed_at.pop(name, None)
-        self.run.revoked.discard(name)
+        self.run.exits.revoked.discard(name)
         if name in self._warned:
             has_trained = self.run.members[name].generation > 1
             self._end_warning(name, f"learner {name} {'is back' if has_trained else 'has joined'}")
@@ -141,7 +139,7 @@ class Attendance:
 
     def explain(self, name: str, state: str, reason: str = "") -> None:
         """Take the reason of an absence from a site, from the launcher, or from a refusal."""
-        if state not in PHRASES or state == REVOKED or name in self.run.revoked:
+        if state not in PHRASES or state == REVOKED or name in self.run.exits.revoked:
             return
         # Word of a crash may come before the connection closes, or before a new key is noticed.
         if state != CRASHED and (name not in self.names() or self._is_present(name)):
@@ -175,8 +173,8 @@ class Attendance:
                 del self._had_key[name]
             elif not self._is_present(name):
                 self.revoke(name, now)
-        for name in run.revoked.intersection(allowed):
-            run.revoked.remove(name)
+        for name in run.exits.revoked.intersection(allowed):
+            run.exits.revoked.remove(name)
             self._absences[name] = Absence(NOT_JOINED, "it has a new key")
             self._since_s[name] = now
             run.sizes.recount()
@@ -184,11 +182,11 @@ class Attendance:
     def revoke(self, name: str, now: float) -> None:
         """Stop expecting a learner: no merge, clock or end waits for it any more."""
         run = self.run
-        if name in run.revoked:
+        if name in run.exits.revoked:
             return
-        run.revoked.add(name)
-        run.revoked_s = now
-        run.lost_at.pop(name, None)
+        run.exits.revoked.add(name)
+        run.exits.revoked_s = now
+        run.exits.lost_at.pop(name, None)
         run.sizes.recount()
         self._absences[name] = Absence(REVOKED, "its key was revoked")
         self._end_warning(name)
@@ -206,7 +204,7 @@ class Attendance:
                 self.joined(name, is_new_process=False)
         absent = self.absent()
         needed = self._needed() if absent else []
-        for name in self._warned - (self.names() - self.run.finished_learners):
+        for name in self._warned - (self.names() - self.run.exits.finished):
             self._end_warning(name)
         for name in absent:
             if name in self._warned or self._is_overdue(name, name in needed, now):
@@ -222,9 +220,9 @@ class Attendance:
     def _may_be_needed(self, name: str) -> bool:
         """Return whether much of the schedule has passed without a learner of unknown size."""
         run = self.run
-        if name in run.revoked or not run.max_steps:
+        if name in run.exits.revoked or not run.max_steps:
             return False
-        return run.missed_steps.get(name, 0) > NOTABLE_SHARE * run.max_steps
+        return run.tokens.missed_steps.get(name, 0) > NOTABLE_SHARE * run.max_steps
 
     def _is_overdue(self, name: str, is_needed: bool, now: float) -> bool:
         run = self.run
@@ -233,7 +231,7 @@ class Attendance:
         state, reason = self._absence(name)
         if reason == STOPPED or state == REVOKED:  # the operator knows
             return False
-        away_s = now - max(self._since_s.get(name, 0.0), run.first_join_s)
+        away_s = now - max(self._since_s.get(name, 0.0), run.arrivals.first_join_s)
         if state == LOST and name in self._since_s:  # a connection that only broke is back sooner
             return away_s >= run.config.timeouts.lease
         is_missed = is_needed or self._may_be_needed(name)
@@ -262,7 +260,7 @@ class Attendance:
         if name not in self._warned:
             self._warned.add(name)
             self.run.warn_once(f"absent {name}", text)
-        self.run.warned[f"absent {name}"] = text
+        self.run.notices.warned[f"absent {name}"] = text
 
     def _end_warning(self, name: str, note: str = "") -> None:
         self._warned.discard(name)
@@ -293,5 +291,5 @@ class Attendance:
         for name, (kind, reason) in state.get("absences", {}).items():
             self._absences[name] = Absence(kind, reason)
             if kind == REVOKED:
-                self.run.revoked.add(name)
+                self.run.exits.revoked.add(name)
         self.run.sizes.recount()

@@ -26,7 +26,7 @@ class PlannedLearners:
         count = len(run.attendance.names()) if run.config.planned else self._count
         if not (unseen := self._unseen()):
             return ""
-        came = f"{min(len(run.generations), count)} of {count} planned learners came"
+        came = f"{min(len(run.arrivals.generations), count)} of {count} planned learners came"
         return f"{came} (never came: {some_names(unseen, 8)})"
 
     def say_shortfall(self) -> str:
@@ -35,11 +35,11 @@ class PlannedLearners:
         Returns a clause for the run's last line if that is far, and else "".
         """
         run = self.run
-        if not run.forgone_tokens or run.config.budget_tokens:
+        if not run.tokens.forgone or run.config.budget_tokens:
             return ""
-        expected = run.tokens_merged + run.forgone_tokens
+        expected = run.tokens_merged + run.tokens.forgone
         share = run.tokens_merged / expected
-        absent = run.attendance.absent().keys() & run.generations.keys()
+        absent = run.attendance.absent().keys() & run.arrivals.generations.keys()
         text = (
             f"the run fell short while {some_names(absent) or 'a learner'} was absent: the model "
             f"has {run.tokens_merged:,.0f} tokens, {share:.0%} of the expected {expected:,.0f}"
@@ -54,7 +54,10 @@ class PlannedLearners:
     def are_awaited(self, now: float, since_s: float | None = None) -> bool:
         """Decide whether a run without learners keeps waiting, and say for whom and how long."""
         run = self.run
-        missing = [*sorted(run.slots.keys() - run.finished_learners - run.revoked), *self._unseen()]
+        missing = [
+            *sorted(run.arrivals.slots.keys() - run.exits.finished - run.exits.revoked),
+            *self._unseen(),
+        ]
         queue_s = run.config.timeouts.queue_s
         if (
             run.is_done
@@ -85,5 +88,7 @@ class PlannedLearners:
         """List the planned learners that never joined, by name or else by data slot."""
         run = self.run
         if run.config.planned:
-            return sorted(run.attendance.names() - run.generations.keys() - run.revoked)
+            return sorted(
+                run.attendance.names() - run.arrivals.generations.keys() - run.exits.revoked
+            )
         return [f"the learner of data slot {slot}" for slot in run.attendance.unnamed_slots()]

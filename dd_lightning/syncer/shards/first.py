@@ -414,13 +414,13 @@ class Shards:
                 shard.link.send(said.Drop(uploads))
             key = f"syncer {index}"
             # In a new run the first learner may yet tell where it is.
-            is_unknown = shard.unreached == NO_ADDRESS and not self._run.resumed
+            is_unknown = shard.unreached == NO_ADDRESS and not self._run.history.resumed
             is_overdue = now >= self._began_s + SILENT_S and not is_unknown
             if shard.is_ready:
                 self._run.end_problem(key, f"syncer {index} is here, so the run goes on")
             elif (shard.trouble or shard.unreached) and is_overdue:
                 self._run.report_problem(key, self._describe(index))
-                self._run.warned[key] = self._describe(index)
+                self._run.notices.warned[key] = self._describe(index)
 
     # ------------------------------------------------------------------ what operators see
 

@@ -7,6 +7,7 @@ from dd_lightning.protocol.saving.saved_steps import flaws
 from dd_lightning.protocol.sites import forgetting
 from tests.draws import each_seed
 from tests.support.fleet_churn import SAYS_LOSS, SAYS_REPEAT, Churn, drawn_churn
+from tests.support.fleet_draws import play
 
 pytestmark = pytest.mark.property
 GOOD, THIN = 0.05, 1.5
@@ -303,23 +304,13 @@ ONCE_FAILED += [1798989552, 1798989557, 1798989567, 1799032610, 1799040000]
 ONCE_FAILED += [1798962549, 1798989562]
 
 
-def play(seed, monkeypatch, **size):
-    if seed % 2:  # as in a large run
-        monkeypatch.setattr(pacing, "FEW_LEARNERS", 1)
-    churn = drawn_churn(seed, **size)
-    print(churn.plan)
-    churn.run().check()
-    if churn.more_steps:
-        churn.extend(churn.more_steps).run().check()
-
-
 @pytest.mark.timeout(600)
 @each_seed(quick=2, slow=3, once_failed=ONCE_FAILED)
-def test_drawn_fleets(seed, monkeypatch):
-    play(seed, monkeypatch)
+def test_drawn_fleets(seed):
+    play(drawn_churn(seed), is_large=seed % 2)
 
 
 @pytest.mark.timeout(600)
 @each_seed(slow=1, first=60, once_failed=[1798976164, 1798976165, 1798989609])
-def test_long_drawn_fleets(seed, monkeypatch):
-    play(seed, monkeypatch, steps=2500, blows=12)
+def test_long_drawn_fleets(seed):
+    play(drawn_churn(seed, steps=2500, blows=12), is_large=seed % 2)

@@ -1,5 +1,7 @@
 """Which weights a merge takes, and how many tokens its version contains."""
 
+from dataclasses import replace
+
 import pytest
 
 from dd_lightning.protocol import Contribution, ContributionHeader, Merge
@@ -41,6 +43,18 @@ def test_a_recovery_merge_leaves_out_weights_that_lag_behind_the_best():
     made = merge(lineage, *(upload((1, number), H, ROUND) for number in (9, 8, 7)))
     assert made.takes == (True, True, False) and not made.replaces
     assert lineage.contents(0).tokens == 11 * ROUND
+
+
+def test_a_site_that_has_lost_the_syncer_first_is_taken_in_all_fragments_if_it_brings_more():
+    lineage = restored()
+    best = upload((1, 9), 5 * H, 5 * ROUND)
+    early = replace(upload((1, 7), 5 * H, 3 * ROUND), learner="early")  # it lacks two rounds
+    made = lineage.next(0, [best, early])
+    assert made.takes == (True, True)
+    lineage.closed([best, early], made)
+    further_behind = replace(upload((1, 5), 5 * H, 3 * ROUND), learner="early")
+    assert lineage.next(0, [best, further_behind]).takes == (True, True)
+    assert restored().next(0, [best, further_behind]).takes == (True, False)
 
 
 def test_many_small_steps_do_not_replace_the_round_of_a_large_newcomer():

@@ -1,0 +1,247 @@
+"""The parts of `RunState`, one for each subject that has no class of its own elsewhere.
+
+They decide nothing. Each knows which of its values a checkpoint keeps. The others are of one start
+of the syncer, and begin anew with the next.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from dd_lightning.protocol.accounts import Account, PastLives, ledger_rows
+from dd_lightning.protocol.messages import Contents, RoundKey
+
+MOST_SAID = 256  # warnings, and notes, that the status shows; the tape has all
+
+
+@dataclass(slots=True)
+class FirstWeights:
+    """Version 0, while a learner hands it in."""
+
+    missing: set[int] = field(default_factory=set)  # fragments
+    learner: str | None = None
+    heard_s: float = 0.0  # when it was asked, or last handed in a fragment
+
+
+@dataclass(slots=True)
+class Fragments:
+    """What is known of each fragment, besides its newest version."""
+
+    made_by: list[RoundKey] = field(default_factory=list)  # the round that made that version
+    contains: list[dict[str, int]] = field(default_factory=list)  # each learner's newest step in it
+    kept_from: list[int] = field(default_factory=list)  # the oldest version that is kept
+    reanchor: set[int] = field(default_factory=set)  # those whose next merge is to be one
+
+    def begin(self, count: int, epoch: int) -> None:
+        """Begin with so many fragments, which this start has not merged yet."""
+        self.made_by = [(epoch, 0)] * count
+        self.contains = [{} for _ in range(count)]
+        self.kept_from = [0] * count
+
+    def state(self) -> dict[str, Any]:
+        return {
+            "contains": [dict(sorted(steps.items())) for steps in self.contains],
+            "reanchor": sorted(self.reanchor),
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """`reanchor` is not taken over, since the returning learners decide it anew."""
+        self.contains = [dict(steps) for steps in state["contains"]]
+
+
+@dataclass(slots=True)
+class Arrivals:
+    """Who has joined the run, by learner id."""
+
+    sessions: dict[str, tuple[str, int]] = field(default_factory=dict)  # to learner and generation
+    # Replaced learners stand in the order of their replacement, on which `forgetting.py` relies.
+    generations: dict[str, int] = field(default_factory=dict)
+    forgotten_generation: int = 0  # new ids begin above it, since a forgotten one may recur
+    joins: dict[str, int] = field(default_factory=dict)
+    slots: dict[str, int] = field(default_factory=dict)  # of the data
+    first_join_s: float = math.inf  # when a learner first reached this start of the syncer
+    ever_joined: bool = False  # in this start
+
+    def state(self) -> dict[str, Any]:
+        return {
+            "generations": dict(self.generations),
+            "forgotten_generation": self.forgotten_generation,
+            "joins": dict(self.joins),
+            "slots": dict(self.slots),
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self.generations = dict(state["generations"])
+        self.forgotten_generation = state.get("forgotten_generation", 0)  # absent before 0.5.0
+        self.joins.update(state.get("joins", {}))  # in place, since `by_learner` knows this table
+        self.slots = dict(state["slots"])
+
+
+@dataclass(slots=True)
+class Exits:
+    """Who has left the run, and how near its end is."""
+
+    lost_at: dict[str, float] = field(default_factory=dict)  # when a generation ended unplanned
+    revoked: set[str] = field(default_factory=set)  # learners that the operator has declared gone
+    revoked_s: float = -math.inf  # when a learner's key was last revoked
+    finished: set[str] = field(default_factory=set)
+    is_plan_done: bool = False  # by some learner: it has finished, and not stopped early
+    is_at_its_end: bool = False  # the lost have no steps left either, since they follow the run
+    rests_since_s: float | None = None  # all have left, and more may come
+    begins_anew: set[str] = field(default_factory=set)  # had finished, and may train once more
+
+    def state(self, handed_in: set[str]) -> dict[str, Any]:
+        """Learners that have `handed_in` all their work count as finished."""
+        return {"finished": sorted(self.finished | handed_in), "plan_done": self.is_plan_done}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self.finished = set(state["finished"])
+        self.is_plan_done = bool(self.finished) and state.get("plan_done", True)
+
+
+@dataclass(slots=True)
+class Tokens:
+    """What became of the learners' tokens, and which ones absent learners have not trained."""
+
+    accounts: dict[str, Account] = field(default_factory=dict)  # by incarnation
+    past: dict[str, PastLives] = field(default_factory=dict)  # the sums of closed ones, by learner
+    forgone: float = 0.0  # that absent learners would have trained in the steps so far
+    missed_steps: dict[str, int] = field(default_factory=dict)  # by planned ones of unknown size
+
+    def merged(self, fragments: int) -> list[int]:
+        """Return the merged tokens of all learners in each of so many fragments."""
+        accounts: Sequence[Account | PastLives] = (*self.accounts.values(), *self.past.values())
+        return [sum(account.merged[index] for account in accounts) for index in range(fragments)]
+
+    def ledger(self, learner: str, fragments: int) -> list[dict[str, int]]:
+        """Return the learner's tokens by fragment, summed over its incarnations."""
+        own = [account for account in self.accounts.values() if account.learner == learner]
+        past = [self.past[learner]] if learner in self.past else []
+        return ledger_rows([*own, *past], fragments)
+
+    def fold(self, account: Account) -> None:
+        """Add the closed account of a process that another has followed to its learner's sum."""
+        zeros = [0] * account.fragments
+        past = self.past.setdefault(account.learner, PastLives(list(zeros), list(zeros)))
+        past.add(account)
+        del self.accounts[account.incarnation]
+
+    def state(self) -> dict[str, Any]:
+        return {
+            "accounts": [account.state() for account in self.accounts.values()],
+            "past": {learner: asdict(past) for learner, past in self.past.items()},
+            "forgone_tokens": self.forgone,
+            "missed_steps": dict(self.missed_steps),
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        accounts = [Account.restore(row) for row in state["accounts"]]
+        self.accounts = {account.incarnation: account for account in accounts}
+        past = deepcopy(state.get("past", {}))  # absent in older ones
+        self.past = {learner: PastLives(**row) for learner, row in past.items()}
+        self.forgone = state.get("forgone_tokens", 0.0)
+        self.missed_steps = dict(state.get("missed_steps", {}))
+
+
+@dataclass(slots=True)
+class History:
+    """The run's earlier starts and its rollbacks. An *epoch* is the number of a start."""
+
+    resumed: bool = False  # an earlier epoch of the run has been
+    was_stopped: bool = False  # at the checkpoint; so no learner has trained on
+    restored_epoch: int = 0  # in which the checkpoint was written
+    restored_training: int | None = None  # learners that trained at the checkpoint
+    lineage_epoch: int = 0  # last restore from a cut: what learners did before it may be undone
+    rollbacks: int = 0
+    rolled_back_to: Contents | None = None  # by the last of them
+    rollback_epoch: int = 0  # the first after the last of them
+    learners_epoch: int = 0  # a learner's, which this one is not above: start again above it
+
+    def state(self) -> dict[str, Any]:
+        return {
+            "rolled_back_to": self.rolled_back_to and list(self.rolled_back_to),
+            "lineage_epoch": self.lineage_epoch,
+            "rollbacks": self.rollbacks,
+            "rollback_epoch": self.rollback_epoch,
+        }
+
+    def restore(self, state: Mapping[str, Any], epoch: int, contents: Contents) -> None:
+        """Go on in this epoch from a checkpoint whose richest fragment has these contents."""
+        self.was_stopped = state.get("stopped", False)
+        self.restored_epoch = state.get("records_epoch", state["epoch"])
+        self.restored_training = max(1, state["training"])
+        self.lineage_epoch = state.get("lineage_epoch", 0)  # absent in older ones
+        self.rollbacks = state.get("rollbacks", 0)
+        self.rollback_epoch = state.get("rollback_epoch", 0)
+        if state.get("is_rollback"):  # it undoes what was trained before it, and not what since
+            self.lineage_epoch = self.rollback_epoch = min(epoch, state["epoch"] + 1)
+            self.rolled_back_to = contents
+        elif state.get("rolled_back_to"):
+            self.rolled_back_to = Contents(*state["rolled_back_to"])
+
+
+@dataclass(slots=True)
+class Notices:
+    """What the status shows to operators."""
+
+    problems: set[str] = field(default_factory=set)  # keys of warnings that last and need somebody
+    warned: dict[str, str] = field(default_factory=dict)  # by key, in the order they were said
+    withdrawn: deque[str] = field(default_factory=lambda: deque(maxlen=MOST_SAID))  # keys
+    notes: list[str] = field(default_factory=list)
+    refusals: int = 0
+    fenced: int = 0  # messages of ended generations, or of none
+
+    def note(self, text: str) -> None:
+        self.notes.append(text)
+        del self.notes[:-MOST_SAID]
+
+    def warn(self, key: str, text: str) -> bool:
+        """Keep a warning, and return whether it is news. One that was withdrawn is not."""
+        if key in self.warned:
+            return False
+        self.warned[key] = text
+        passing = [other for other in self.warned if other not in self.problems]
+        for old in passing[:-MOST_SAID]:
+            del self.warned[old]
+        return key not in self.withdrawn
+
+    def withdraw(self, key: str) -> None:
+        if self.warned.pop(key, None) is not None and key not in self.withdrawn:
+            self.withdrawn.append(key)
+
+
+def _of(part: str, names: str) -> dict[str, tuple[str, str]]:
+    return {name: (part, name) for name in names.split()}
+
+
+# The attributes that `RunState` itself had up to 0.8.0, each with its part and its name there.
+MOVED = {
+    "initial_missing": ("first_weights", "missing"),
+    "initial_from": ("first_weights", "learner"),
+    "initial_heard_s": ("first_weights", "heard_s"),
+    "finished_learners": ("exits", "finished"),
+    "forgone_tokens": ("tokens", "forgone"),
+    **_of("fragments", "made_by contains kept_from reanchor"),
+    **_of("arrivals", "sessions generations forgotten_generation joins slots"),
+    **_of("arrivals", "first_join_s ever_joined"),
+    **_of("exits", "lost_at revoked revoked_s is_plan_done is_at_its_end"),
+    **_of("exits", "rests_since_s begins_anew"),
+    **_of("tokens", "accounts past missed_steps"),
+    **_of("history", "resumed was_stopped restored_epoch restored_training lineage_epoch"),
+    **_of("history", "rollbacks rolled_back_to rollback_epoch learners_epoch"),
+    **_of("notices", "problems warned notes refusals fenced"),
+    **_of("book", "early final_inbox"),
+}
+
+
+def forwarded(part: str, name: str) -> property:
+    """Return a property that reads and writes an attribute of one of its object's parts."""
+    return property(
+        lambda run: getattr(getattr(run, part), name),
+        lambda run, value: setattr(getattr(run, part), name, value),
+    )

@@ -1,0 +1,34 @@
+"""Fleets of every kind pass the strict judge, half of them with several syncers.
+
+`TEST_SEED=N TEST_DRAWS=125 pytest tests/protocol/recovery/test_any_fleet.py -k fresh` plays a
+thousand, with the seeds from N on. Each takes about three seconds.
+"""
+
+import pytest
+
+from tests.draws import each_seed
+from tests.support.fleet_draws import play_seed
+
+pytestmark = [pytest.mark.property, pytest.mark.timeout(600)]
+
+ONCE_FAILED = {
+    1799200000: "a round waits for a pull that has never left",
+    1799200036: "a faster and poorer survivor displaces the source",
+    1799200039: "a small and a slow site make a quorum without the large one",
+    1799200060: "the first round waits long for the sites",
+    1799200081: "data repeat after a second restart",
+    1799200107: "a survivor has lost the syncer before the others",
+    1799200112: "a fragment is recovered twice",
+    1799200120: "a fragment goes on without the source",
+}
+
+
+@each_seed(slow=8)
+def test_fresh_fleets(seed):
+    play_seed(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", ONCE_FAILED, ids=ONCE_FAILED.values())
+def test_fleets_that_once_failed(seed):
+    play_seed(seed)
