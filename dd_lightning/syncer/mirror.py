@@ -100,8 +100,10 @@ def within(timeout_s: float, work: Callable[[], T], progress: Callable[[], int] 
     threading.Thread(target=run, name="syncer-mirror", daemon=True).start()
     before = progress()
     while not wait([result], timeout_s).done:
-        if before == (before := progress()):
+        now = progress()
+        if now == before:
             raise MirrorError(f"no answer within {timeout_s:g} s")
+        before = now
     return result.result()
 
 
@@ -184,12 +186,14 @@ class Mirror:
             if not local:
                 return ""
             before = list(copies.values())
-            for copy in before[:1]:
-                if copy.checkpoint != self.accepted and (said := lacking(run_dir / "syncer", copy)):
-                    raise MirrorError(f"{said}, so it is left as it is. {TAKE_IT}")
+            if before and before[0].checkpoint != self.accepted:
+                lead = lacking(run_dir / "syncer", before[0])
+                if lead:  # the mirror holds training that this folder does not
+                    raise MirrorError(f"{lead}, so it is left as it is. {TAKE_IT}")
             new = [local[0], *(info for info in local[1:] if info.stays)]
             core = read_core(run_dir / "syncer" / local[0].file)
             files = self._upload(run_dir, [info.file for info in new], before)
+            # The new copy lists the mirror's earlier checkpoints too, if thinning keeps them.
             known = {info.file: info for info in [*_not_undone(before[:1], run_dir), *new]}
             whole = [info for info in known.values() if f"syncer/{info.file}" in files]
             history = tuple(thinned(whole, keep, older))
@@ -199,7 +203,7 @@ class Mirror:
             path = f"syncer/{local[0].file}"
             rollbacks = core.get("rollbacks", 0)
             copy = Copy(started.run_id, path, core["config"], files, history, sealed, rollbacks)
-            self._claim(started, run_dir / "syncer")
+            self._claim(started, run_dir / "syncer")  # another may have begun during the upload
             self._number += 1
             name = f"{started.began_ms:015d}-{self._number:09d}.json"
             self._store.write(COPIES, name, [msgspec.json.encode(copy)])
@@ -264,8 +268,8 @@ class Mirror:
             parts = files[path.relative_to(run_dir).as_posix()] = []
             paths = with_parts(path) if path.suffix == ".ckpt" else [path]  # all in one list
             with contextlib.ExitStack() as stack:  # once they are open, they may be removed
-                each = [stack.enter_context(opened or part.open("rb")) for part in paths]
-                for part, file in zip(paths, each, strict=True):
+                streams = [stack.enter_context(opened or part.open("rb")) for part in paths]
+                for part, file in zip(paths, streams, strict=True):
                     add(part, file, parts)
 
         def add(path: Path, file: IO[bytes], parts: list[str]) -> None:

@@ -67,7 +67,10 @@ def unseal(sealed: str, key: bytes) -> dict[str, bytes] | None:
 
 
 def code_in(settings: object) -> set[str]:
-    """Return every `_target_` in nested settings, and the interpolations that could become one."""
+    """Return every `_target_` in nested settings, and the interpolations that could become one.
+
+    `Mirror` refuses fetched settings that name other code than the operator has.
+    """
     if isinstance(settings, dict):
         own = {str(settings["_target_"])} if "_target_" in settings else set()
         return own | code_in([*settings.values()])

@@ -72,5 +72,6 @@ def mapped_parameters(checkpoint: Path) -> dict[str, Tensor]:
     for file in with_parts(checkpoint):
         loaded = torch.load(file, map_location="cpu", weights_only=True, mmap=True)
         kinds = {info["name"]: info["kind"] for info in loaded[STATE_KEY]["layout"]["tensors"]}
-        found |= {n: tensor for n, tensor in loaded["state_dict"].items() if kinds[n] in PARAMETERS}
+        tensors = loaded["state_dict"].items()
+        found |= {name: tensor for name, tensor in tensors if kinds[name] in PARAMETERS}
     return found

@@ -1,5 +1,8 @@
-"""What a resumed syncer goes on from (its folder, its mirror, or its learners), and with which
-settings."""
+"""Decides what a resumed syncer goes on from, and with which settings.
+
+`find_past` chooses between the run's folder and its mirror. `continued` lays the settings that are
+given now over the stored ones, and refuses those that a run cannot change.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +90,8 @@ def find_past(run_dir: Path, mirror: Mirror | None, needs_mirror: bool) -> Past:
         return Past(mirrored.started or started, copy.config, mirrored, is_mirror_ahead=True)
     if checkpoint is not None:
         return Past(started, config, mirrored)
-    return Past(started or mirrored.started, None, mirrored, not started and bool(mirrored.started))
+    is_mirror_ahead = not started and bool(mirrored.started)  # neither has a checkpoint
+    return Past(started or mirrored.started, None, mirrored, is_mirror_ahead)
 
 
 def _newest_readable(folder: Path) -> tuple[Path | None, dict[str, Any] | None]:

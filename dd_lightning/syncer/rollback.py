@@ -98,7 +98,8 @@ def plan(
     name = Path(names[0]).name
     history = read_history(folder)
     steps = {info.file: info.step for info in (*history, *read_history(folder / UNDONE))}
-    if isinstance(to, int) and to > (reached := max(progress, *steps.values())):
+    reached = max([progress, *steps.values()])
+    if isinstance(to, int) and to > reached:
         raise SettingError(
             f"--to-step is {to}, which the run has not reached; allowed: 0 to {reached}. Its "
             f"newest checkpoint is of step {history[0].step}."

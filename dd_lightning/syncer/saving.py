@@ -77,7 +77,7 @@ class Saving:
             return bool(self.error)
         if self.error or not self._merges:
             return True
-        if checkpoints.saved_merges < self._merges:
+        if checkpoints.saved_merges < self._merges:  # first the disk
             job = checkpoints.write
             within_s = checkpoints.last_write_s(self._least_s)
             if now >= max(self._moved_s, job.moved_s) + within_s:
@@ -85,9 +85,10 @@ class Saving:
                 return True
         elif self._uploaded is None:
             return True
-        else:
+        else:  # then the mirror
             job = checkpoints.copy
-            if (seen := self._uploaded()) != self._seen:
+            seen = self._uploaded()
+            if seen != self._seen:
                 self._seen = seen
                 self._moved_s = now
             if now >= self._moved_s + checkpoints.last_copy_s(self._least_s):

@@ -56,6 +56,7 @@ class Allowance(NamedTuple):
         turns, rounds = Fraction(self.share).limit_denominator(100).as_integer_ratio()
         if math.gcd(rounds, fragments) > 1:
             number %= math.lcm(rounds, fragments) + 1
+        # As in Bresenham's line: it has a turn whenever its running share passes a whole number.
         return (number + 1) * turns // rounds > number * turns // rounds
 
     def __str__(self) -> str:
@@ -66,6 +67,7 @@ class Allowance(NamedTuple):
 FULL = Allowance()
 _SHARES = (1.0, 5 / 6, 3 / 4, 2 / 3, 3 / 5, 1 / 2, 2 / 5)
 _RARE_SHARES = tuple(1 / rounds for rounds in (3, 4, 5, 6, 8, 10, 12, 16, 24, 32))
+# All allowances, from the most traffic to the least.
 LADDER = (FULL, Allowance(2), *(Allowance(1, share) for share in _SHARES + _RARE_SHARES))
 ADAPTIVE_CODECS = {"auto": FULL, "auto_int2": Allowance(2)}  # with what a good link gets
 
@@ -134,6 +136,7 @@ def round_interval_s(planned_s: float, links_s: Iterable[float], quorum: int = 1
     full_s = max(sorted(links_s)[:quorum], default=0.0)
     if allowance_for(full_s, planned_s).bits >= THIN_BITS:
         return planned_s
+    # The extra percent keeps rounding from putting the link just above its limit.
     return 1.01 * cost(THIN_BITS) * full_s / RETURN_USE
 
 

@@ -2,6 +2,10 @@
 
 Links are measured in every run, but only `algorithm.codec=auto` acts on that during training.
 `participation.py` decides what follows for the rounds.
+
+A link's speed is kept as `full_s`: the seconds for which a mean fragment in 4 bits occupies it. Its
+*allowance* is the bits and the share of the rounds that it gets, and it is *thin* if that is less
+than a good link gets. If all links are thin, rounds come `stretch` times rarer than planned.
 """
 
 from __future__ import annotations
@@ -115,6 +119,7 @@ class Link:
         """
         self.least_rtt_s = min(self.least_rtt_s, rtt_s or math.inf)
         is_thin = is_limiting(direction.allowance, full, stretch)
+        # A direction that is over four times as fast as the slower one has not filled the buffers.
         is_cause = is_thin and ALIKE**2 * direction.seconds(1) >= self.full_s
         return min(rtt_s, self.least_rtt_s) if is_cause else rtt_s
 
@@ -251,8 +256,9 @@ class Links:
         """Return cause and advice if a learner's CPU delays its transfers more than its link."""
         link = self.of(member)
         planned_s = self.planned_s
-        is_most = 2 * link.codec_s > max(2 * LEAST_S, planned_s, link.up.turn_s, link.down.turn_s)
-        if not (is_most and planned_s and max(self.run.elements) >= LEAST_CODED):
+        longest_s = max(2 * LEAST_S, planned_s, link.up.turn_s, link.down.turn_s)
+        is_mostly_codec = link.codec_s > longest_s / 2
+        if not (is_mostly_codec and planned_s and max(self.run.elements) >= LEAST_CODED):
             return ""
         sync_every = math.ceil(2 * self.run.config.algorithm.sync_every * link.codec_s / planned_s)
         return (
@@ -314,7 +320,7 @@ class Links:
             ):
                 # So short a transfer may be all overhead, which looks larger the fewer bits it has.
                 is_doubtful = self.is_thin(direction) and direction.turn_s <= 2 * LEAST_S
-                if is_doubtful and not run.book.next_round % (RETRY_CYCLES * len(run.versions)):
+                if is_doubtful and run.book.next_round % (RETRY_CYCLES * len(run.versions)) == 0:
                     direction.allowance = self.full
                     direction.full_s = None
                     direction.samples.clear()

@@ -29,10 +29,10 @@ def plan(run: RunState, now: float) -> None:
     for member in run.live:
         link = links.of(member)
         travel_s = links.travel_s(member)
-        thin = links.is_thin(link.up) or links.is_thin(link.down)
-        far = travel_s > nearest_s + grace_s
-        slow = member.pace.step_s > SLOW * run.step_s > 0 and algorithm.shares_clock
-        if not (thin or far or slow):
+        is_thin = links.is_thin(link.up) or links.is_thin(link.down)
+        is_far = travel_s > nearest_s + grace_s
+        is_slow = member.pace.step_s > SLOW * run.step_s > 0 and algorithm.shares_clock
+        if not (is_thin or is_far or is_slow):
             link.part = Participation(lead_s=travel_s, kept=link.part.kept)
             continue
         # The margin covers jitter and TCP's slow start. Without it a late link would rest, begin
@@ -41,7 +41,7 @@ def plan(run: RunState, now: float) -> None:
         link.part = Participation(
             bits=link.up.allowance.bits,
             lead_s=travel_s + max(0.0, min(link.margin_s, room_s)),
-            takes_turns=thin,
+            takes_turns=is_thin,
             kept=link.part.kept,
         )
 
@@ -53,7 +53,9 @@ def roster(run: RunState, members: Sequence[Member], number: int, now: float) ->
     for part in map(links.part, members):
         if part.bits:
             part.kept.add(fragment)
-    if fragment in run.fragments.reanchor:  # uploads are whole then, and the round waits for them
+    if (
+        fragment in run.fragments.reanchor
+    ):  # a recovery merge: uploads are whole, and the round waits
         return [
             member
             for member in members
@@ -68,7 +70,8 @@ def roster(run: RunState, members: Sequence[Member], number: int, now: float) ->
     ]
     asked = {member.learner for member in members} - {member.learner for member in skipped}
     behind = asked & {member.learner for member in members if _awaits_base(run, member, fragment)}
-    for member in sorted(skipped, key=lambda m: (links.is_stale(m, fragment), links.of(m).full_s)):
+    skipped.sort(key=lambda member: (links.is_stale(member, fragment), links.of(member).full_s))
+    for member in skipped:  # fresh weights and fast links first
         # A quorum is asked in any case. Stale work is taken only if no better is to come.
         if len(asked - behind) >= run.config.quorum:
             break
@@ -104,6 +107,7 @@ def upload_bits(run: RunState, member: Member, fragment: int) -> int:
 
 
 def _skips(run: RunState, member: Member, fragment: int, number: int, now: float) -> bool:
+    """Whether a learner with a thin link sits this round out."""
     link = run.links.of(member)
     if not link.part.takes_turns:
         return False

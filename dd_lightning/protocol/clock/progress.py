@@ -5,6 +5,9 @@ syncer derives one figure from all learners' steps, or from the merged share of 
 Where a position strays from it, the syncer sends a `Clock`: where the run was at one of that
 learner's steps, and how far it moves with each further one. So a learner needs neither a wall clock
 nor a connection to follow, and learners that keep pace are never corrected.
+
+The learners that train are the *voters*. Each has a *lead*: the step to which its own steps would
+have taken the run. The run's progress is the median of these, weighted by the voters' tokens.
 """
 
 from __future__ import annotations
@@ -68,7 +71,8 @@ class RunProgress:
         if not self.speed.follows(member):
             return None
         self._compare_length(member)
-        if join.continues and not (join.cut and not member.counts_at_once):
+        is_anew_after_cut = join.cut and not member.counts_at_once
+        if join.continues and not is_anew_after_cut:
             return None
         own = join.step + join.start_step
         if join.generation:  # an earlier welcome has placed it
@@ -192,10 +196,12 @@ class RunProgress:
         voters = [voter for voter in self._voters(now) if not self.ends(voter)]
         if not voters:
             return
+        # First the run's speed is measured, then its step, and last the leads are kept near that.
         sizes = list(map(size_of, voters))
         paces = {voter.learner: voter.pace for voter in voters}
         self.speed.tokens_per_s = sum(size.tokens_per_s for size in sizes)
         self.speed.bunch = max(voter.pace.bunch for voter in voters)
+        # Negated, since a shorter step is the better one.
         self.run.step_s = -reached_by_most(sizes, lambda size: -paces[size.learner].step_s)
         run.sizes.measure(sizes, now)
         self.speed.weigh_steps(voters)
@@ -214,7 +220,7 @@ class RunProgress:
         if reached > run.progress and self.speed.counts_steps(voters[0]):
             self.speed.count_missed(reached - run.progress)
         run.progress = max(run.progress, reached)
-        # should it come to set the pace, it goes on from where the run is
+        # A learner that comes to set the pace later must go on from about where the run is.
         for member in stepped:
             least = run.progress - self.speed.tolerance(member)
             most = run.progress + self.speed.tolerance(member) + self.speed.bunch

@@ -1,5 +1,7 @@
-"""Knows how much each learner trains, also while it is away, so that the run can tell whether
-those who are present bring most of its tokens.
+"""Tracks each learner's *size*: its tokens in a step and in a second, also while it is away.
+
+So the run can tell whether those who are present bring most of its tokens. If they do not, their
+steps count only by their tokens, and small sites do not use up the schedule of an absent large one.
 
 A checkpoint may be older than any measurement. So learners are told the largest sizes, and repeat
 them to a restarted syncer.
@@ -46,6 +48,7 @@ def reached_by_most(sizes: Iterable[Size], value: Callable[[Size], float]) -> fl
 
 
 def _absent_majority(sizes: Collection[Size], present_slots: set[int]) -> list[str]:
+    """Return the absent learners, the largest first; none if the present ones bring enough."""
     here = sum(size.tokens_per_s for size in sizes if size.slot in present_slots)
     if here >= MAJORITY * sum(size.tokens_per_s for size in sizes):
         return []
@@ -84,7 +87,8 @@ class Sizes:
         if slots == self._present and passed_s < MEASURE_EVERY_S:
             return
         # Only time in which the run merges without them counts as away.
-        passed_s *= self.run.started and slots == self._present
+        if not (self.run.started and slots == self._present):
+            passed_s = 0.0
         away = [size._replace(away_s=size.away_s + passed_s) for size in self._known.values()]
         self._present = slots
         self._measured_s = now
@@ -101,7 +105,9 @@ class Sizes:
         self._keep([size for size in self._known.values() if size.learner != learner])
 
     def _keep(self, sizes: Sequence[Size]) -> None:
-        newest = {size.learner: size for size in {size.slot: size for size in sizes}.values()}
+        """Keep the last of these sizes for each slot, and of those the last for each learner."""
+        by_slot = {size.slot: size for size in sizes}
+        newest = {size.learner: size for size in by_slot.values()}
         self._known = {size.slot: size for size in newest.values()}
         self.recount()
 

@@ -1,4 +1,9 @@
-"""Relates a learner's steps to the run's: what they are worth, and where its schedule belongs."""
+"""Relates a learner's steps to the run's: what they are worth, and where its schedule belongs.
+
+A step of the run is a step of the learners that bring most of the tokens. A learner's *slowness* is
+its step time in such steps. A step's *worth* is 1, except while only learners with small batches
+train: it is then their share of the run's batch. `progress.py` explains positions and voters.
+"""
 
 from __future__ import annotations
 
@@ -82,8 +87,8 @@ class RunSpeed:
         batch = self.run.sizes.batch
         stated = enumerate(member.join.contents[: len(member.versions)])
         steps = (
-            contents.step + int(member.account.pending(p) / batch)
-            for p, contents in stated
+            contents.step + int(member.account.pending(fragment) / batch)
+            for fragment, contents in stated
             if contents
         )
         return max(steps, default=0)
@@ -116,7 +121,9 @@ class RunSpeed:
         worth = run.sizes.worth(self.tokens_per_s * run.step_s)
         away = run.sizes.missing(voters, math.inf) if worth < 1 else []
         self.worth = worth if away and self.counts_steps(voters[0]) else 1.0
-        if self.worth < before == 1:
+        has_begun_to_weigh = before == 1 and self.worth < 1
+        has_ceased_to_weigh = before < 1 and self.worth == 1
+        if has_begun_to_weigh:
             run.note(
                 f"only small learners train while {some_names(away)} is offline, so "
                 f"{1 / worth:.0f} of their steps count as one step of the run. That lasts "
@@ -125,7 +132,7 @@ class RunSpeed:
         lacking = [] if run.sizes.are_all_present else run.sizes.lacking(run.live)
         if not lacking:
             run.end_problem(GOES_ON)
-        elif before < self.worth == 1 and not run.sizes.missing(voters, math.inf):
+        elif has_ceased_to_weigh and not run.sizes.missing(voters, math.inf):
             run.warn_once(
                 GOES_ON,
                 f"the schedule no longer waits for {some_names(lacking)}, so the run will fall "

@@ -1,4 +1,8 @@
-"""Warns at the start of a run if the learners' data would spoil the model or its validation."""
+"""Warns at the start of a run if the learners' data would spoil the model or its validation.
+
+Each learner sends *sketches*: the smallest checksums of its samples, as in MinHash. Two sketches
+can be compared only up to the smaller of their largest checksums, which is `known_upto` below.
+"""
 
 from __future__ import annotations
 
@@ -92,15 +96,14 @@ class DataComparison(SyncerPlugin):
     def _compare_lengths(
         self, name: str, own: DataSummary, other: str, theirs: DataSummary
     ) -> None:
-        a = own.steps
-        b = theirs.steps
-        words = {"unit": "steps", "steps": max(a, b)}
-        if not (a and b):
-            a = own.batches
-            b = theirs.batches
+        lengths = (own.steps, theirs.steps)
+        words = {"unit": "steps", "steps": max(lengths)}
+        if not all(lengths):
+            lengths = (own.batches, theirs.batches)
             words = {"unit": "batches an epoch", "steps": "N"}
-        if 0 < MOST_RATIO * min(a, b) < max(a, b):
-            self.run.warn_once("unequal lengths", UNEQUAL.format(name, a, other, b, **words))
+        if 0 < MOST_RATIO * min(lengths) < max(lengths):
+            text = UNEQUAL.format(name, lengths[0], other, lengths[1], **words)
+            self.run.warn_once("unequal lengths", text)
 
     def _find_leak(self, name: str, own: DataSummary, other: str, theirs: DataSummary) -> None:
         known_upto = max(theirs.trained, default=-1)
@@ -122,7 +125,9 @@ def repeated_share(own: Sequence[int], theirs: Sequence[int], is_part: bool) -> 
         return 0.0
     share = len(common) / len(ours)
     if is_part:
-        return share * (share >= LEAST_IN_PARTS)
+        return share if share >= LEAST_IN_PARTS else 0.0
+    # Two shuffles of one data set have all samples in common too. Only one order is suspect: the
+    # streams' first halves then agree, and the samples' places correlate.
     early = 2 * sum(2 * a < len(ours) and 2 * b < len(others) for a, b in common) / len(ours)
     least = max(LEAST_CORRELATION, LEAST_SIGMAS / len(common) ** 0.5)
     is_alike = early >= LEAST_EARLY and correlation(*zip(*common, strict=True)) >= least

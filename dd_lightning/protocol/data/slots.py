@@ -108,9 +108,8 @@ class DataSlots:
         run = self.run
         timeouts = self.run.config.timeouts
         if (member := run.members.get(learner)) is None:  # only the checkpoint knows it
-            return run.arrivals.first_join_s + timeouts.reanchor * (
-                learner not in run.exits.finished
-            )
+            has_finished = learner in run.exits.finished
+            return run.arrivals.first_join_s + (0.0 if has_finished else timeouts.reanchor)
         if member.live:
             return math.inf
         if learner in run.exits.lost_at:
@@ -171,11 +170,10 @@ class DataSlots:
         taken = set(self.run.arrivals.slots.values())
         count = self.run.config.num_data_slots
         promised = self._promised_to_others(join.learner)
-        for slots in (
-            () if _is_reading(join) else (range(count), range(count, count + MOST_SHARING))
-        ):
-            if not (taken | promised).issuperset(slots):
-                taken |= promised.intersection(slots)
+        if not _is_reading(join):  # it avoids what others were promised, while any slot is left
+            for slots in (range(count), range(count, count + MOST_SHARING)):
+                if not (taken | promised).issuperset(slots):
+                    taken |= promised.intersection(slots)
         wanted = join.data_slot
         if wanted is None:
             wanted = self._promised.get(join.learner)

@@ -1,4 +1,8 @@
-"""Tells whether a learner's downlink has room for another download."""
+"""Tells whether a learner's downlink has room for another download.
+
+A learner's `outbox` lists the fragments that wait for it, and those that are under way. Their sizes
+are multiples of a mean fragment in 4 bits, and `bandwidth/links.py` turns a size into seconds.
+"""
 
 from __future__ import annotations
 

@@ -111,12 +111,11 @@ class DownloadPlanner:
         kept = set()
         in_memory = self.copies.in_memory(fragment)
         for name, members in sorted(groups.items()):
-            members = [
-                member for member in members if not self.downlinks.is_stuck(member, now)
-            ] or members
-            sources = sorted(
-                {held for member in members if (held := self.copies.last_sent(member, fragment))}
-            )
+            flowing = [member for member in members if not self.downlinks.is_stuck(member, now)]
+            members = flowing or members
+            held = {self.copies.last_sent(member, fragment) for member in members}
+            sources = sorted(filter(None, held))
+            # From one shared copy a change of few bits leads on. Else a keyframe (0 bits) must.
             is_shared = len(sources) == 1 and sources[0] in in_memory
             allowance = min(self.links.of(member).down.allowance for member in members)
             is_busy = any(self.downlinks.is_busy(member, fragment, now) for member in members)

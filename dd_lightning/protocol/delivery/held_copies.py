@@ -1,4 +1,9 @@
-"""Knows which copy of a fragment each learner holds. `download_plan.py` explains the copies."""
+"""Knows which copy of a fragment each learner holds. `download_plan.py` explains the copies.
+
+Downloads are quantized, so learners may hold different approximations of one version. A `CopyId`
+names one by the version's number and the kind of copy. The syncer has the values of a few copies
+*in memory*. Of the *traced* ones it knows only their distance to the main copy.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decides which older versions of a fragment the syncer keeps, as the bases of differences."""
+"""Decides which older versions of a fragment the syncer keeps.
+
+An upload is a difference from the version that its learner holds, and a download is a chain of
+changes from there. Either needs that *base*, so a version is forgotten once nobody holds it.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class KeptVersions:
         held = [
             version for member in run.members.values() for version in self._needed(member, fragment)
         ]
-        uploads = [upload for given in run.book.early.values() for upload in given.values()]
+        uploads = [upload for of_round in run.book.early.values() for upload in of_round.values()]
         uploads += run.book.final_inbox.get(fragment, {}).values()
         uploads += [upload for round_ in run.book.of(fragment) for upload in round_.ordered()]
         for header in (upload.header for upload in uploads):

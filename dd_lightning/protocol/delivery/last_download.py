@@ -92,6 +92,7 @@ def take_exact(lacking: dict[int, Version], message: Message) -> bool:
     """If the message brings one of the lacking fragments, strike that off and return True."""
     if not isinstance(message, Fragment) or message.coarse or message.fragment not in lacking:
         return False
-    if is_new := message.version >= lacking[message.fragment]:
+    is_new = message.version >= lacking[message.fragment]
+    if is_new:
         del lacking[message.fragment]
     return is_new

@@ -1,4 +1,9 @@
-"""Checks each new contribution: it enters its round, waits for it, is late or is refused."""
+"""Checks each new contribution: it enters its round, waits for it, is late or is refused.
+
+A contribution is one learner's upload of one fragment. It normally answers a *pull*, the syncer's
+request in an open round. Its header has the learner's *odometer*, the count of all tokens that this
+process has trained, by which no token is merged twice.
+"""
 
 from __future__ import annotations
 

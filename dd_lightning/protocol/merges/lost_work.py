@@ -1,4 +1,8 @@
-"""Books the tokens that learners have lost, once no open round can merge them any more."""
+"""Books the tokens that learners have lost, once no open round can merge them any more.
+
+When a learner applies a new version, that overwrites its unmerged steps. They are not lost yet,
+since an upload with them may still be on its way to an open round.
+"""
 
 from __future__ import annotations
 
@@ -49,10 +53,10 @@ class LostWork:
         if not ended:
             return
         unbooked = {incarnation for incarnation, _, _ in self.waiting_applies}
-        held = [held for round_ in run.book.all() for held in round_.ordered()]
+        uploads = [upload for round_ in run.book.all() for upload in round_.ordered()]
         for inbox in run.book.final_inbox.values():
-            held += inbox.values()
-        unbooked |= {contribution.incarnation for contribution in held}
+            uploads += inbox.values()
+        unbooked |= {upload.incarnation for upload in uploads}
         for account in ended:
             if account.incarnation not in unbooked:
                 if not account.closed:

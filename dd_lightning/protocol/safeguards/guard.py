@@ -109,7 +109,9 @@ class Guard:
         """
         found = {update.learner: NOT_FINITE for update in round_ if not math.isfinite(update.size)}
         finite = [update for update in round_ if update.learner not in found]
-        for update in finite if self.ratio is not None else ():
+        if self.ratio is None:
+            return found
+        for update in finite:
             peers = [other for other in finite if other.learner != update.learner]
             case = (fragment, update, peers, global_size, can_defer)
             if finding := self._judge_update(*case) or self._judge_buffers(*case):
@@ -165,7 +167,8 @@ class Guard:
     def _fits_its_rate(self, fragment: int, update: Measured, peers: Sequence[Measured]) -> bool:
         """Return whether the others' updates would be about as large at this learner's rate."""
         assert self.ratio is not None
-        model = [each.at_full_rate[-1] for each in self._history.values() if each.at_full_rate]
+        histories = self._history.values()
+        model = [history.at_full_rate[-1] for history in histories if history.at_full_rate]
         own = self._history[fragment].at_full_rate
         usual = max(median_high(_at_full_rate(peers)), fmean(model or [0.0]), *own)
         return update.least <= self.ratio * usual * update.rate_factor
@@ -178,6 +181,11 @@ class Guard:
         global_size: Callable[[str | None], float],
         can_defer: bool,
     ) -> Finding | None:
+        """Return a finding if the update is an outlier, and None otherwise.
+
+        It passes if it is near the usual size, or if its learning rate explains it. Otherwise it is
+        refused where peers or a history contradict it, and deferred where a later peer could tell.
+        """
         assert self.ratio is not None
         usual = self._usual(fragment, peers)
         is_known = self.knows(fragment)
@@ -229,9 +237,8 @@ class Guard:
 
 def _at_full_rate(updates: Sequence[Measured]) -> list[float]:
     """Return each update's typical size at a `rate_factor` of 1, or [0] if all rates are zero."""
-    return [update.typical / update.rate_factor for update in updates if update.rate_factor] or [
-        0.0
-    ]
+    sizes = [update.typical / update.rate_factor for update in updates if update.rate_factor]
+    return sizes or [0.0]
 
 
 def _outlier(subject: str, size: float, usual: float) -> Finding:

@@ -84,11 +84,11 @@ class Health:
         if not record.in_a_row:
             record.first_step = header.step
         # Until a rebuilt run has re-anchored, a reload may bring the faulty weights back.
-        is_relapse = (
-            abs(header.step - record.counted_step) >= EPISODE and not run.fragments.reanchor
-        )
-        if counts := is_relapse or not record.in_a_row:
-            record.in_a_row = record.in_a_row + 1
+        is_new_episode = abs(header.step - record.counted_step) >= EPISODE
+        is_relapse = is_new_episode and not run.fragments.reanchor
+        counts = is_relapse or not record.in_a_row
+        if counts:
+            record.in_a_row += 1
             record.counted_step = header.step
         text = (
             f"learner {learner} is refused at its step {header.step}: {finding.evidence}. It "

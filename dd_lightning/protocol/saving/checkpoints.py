@@ -2,6 +2,9 @@
 
 The driver does the work that `WriteCheckpoint` and `CopyToMirror` ask for, and reports back. One
 write and one copy are in flight at a time; whatever is asked for meanwhile is one more after it.
+
+Two kinds of checkpoint are marked, so that thinning spares them: a *snapshot* at each multiple of
+`keep_every_tokens`, and a *replaced* one, whose weights a recovery is about to overwrite.
 """
 
 from __future__ import annotations
@@ -94,7 +97,7 @@ class Checkpoints:
         self._due_s = 0.0
         # Where checkpoints are rare, a resumed run's first should hold all that learners hand in.
         is_rare = is_restored and self.every_s > LEAST_CHECKPOINT_S
-        self._due_merges = run.merges + len(run.versions) * is_rare
+        self._due_merges = run.merges + (len(run.versions) if is_rare else 0)
         self._told_s = 0.0  # the interval that the operator was told
         self._is_disk_full = False
         self._saved_tokens = run.tokens_merged

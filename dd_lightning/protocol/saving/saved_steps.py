@@ -1,4 +1,7 @@
-"""Says of which step a checkpoint's weights are. It needs no torch."""
+"""Reads from a checkpoint's state of which step its weights are, and where they fall short of it.
+
+`export`, `rollback` and a resume tell the user that. This file needs no torch.
+"""
 
 from __future__ import annotations
 
