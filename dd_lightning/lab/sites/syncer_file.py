@@ -23,6 +23,7 @@ from dd_lightning.lab.sites.site_file import FOLDER, write_private
 from dd_lightning.protocol import read_struct
 from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.transport import SYNCER_FILE, Address, Ports, parse_address, part_folder
+from dd_lightning.transport.addresses import is_loopback
 from dd_lightning.transport.keys import ALLOWED_FILE, SYNCER, fingerprint, make_private_folder
 from dd_lightning.version import __version__
 
@@ -125,7 +126,8 @@ def _command(file: SyncerFile, path: Path, folder: Path, settings: Sequence[str]
     write_private(folder / SYNCER_CONFIG, file.settings)
     write_private(folder / ALLOWED_FILE, {"allowed": {}})  # it gets the first syncer's list
     dialled = parse_address(file.address)
-    listen = str(Address("::" if ":" in dialled.host else "0.0.0.0", dialled.port))
+    everywhere = "::" if ":" in dialled.host else "0.0.0.0"  # its address may be that of a NAT
+    listen = str(dialled if is_loopback(dialled.host) else Address(everywhere, dialled.port))
     words = [f"--{word}" if word.startswith("listen=") else word for word in settings]
     return [
         *(sys.executable, "-m", "dd_lightning.cli", "syncer"),
