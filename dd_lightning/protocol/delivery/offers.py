@@ -102,7 +102,11 @@ class Offers:
         for member in run.live if run.links.adapts else ():
             is_passed_over = replaces or member.learner in round_.roster
             is_in = round_.holds(member.learner, member.generation)
-            if is_passed_over and not is_in and self._holds_an_outage(member, fragment):
+            if not is_passed_over or is_in or not self._holds_an_outage(member, fragment):
+                continue
+            has_answered = member.learner not in round_.unanswered.keys() | round_.struck.keys()
+            is_outdone = replaces and member.learner in round_.roster and has_answered
+            if is_outdone or not run.survivors.carries(member, fragment):
                 run.links.part(member).kept.add(fragment)
                 keeping.append(member.learner)
         return keeping
@@ -110,11 +114,13 @@ class Offers:
     def _holds_an_outage(self, member: Member, fragment: int) -> bool:
         """Whether the learner has come back with rounds of work that may be added to a version."""
         run = self.run
+        # The checkpoint's version is not stale, although an earlier start has made it.
+        is_recent = not run.links.is_stale(member, fragment) or run.survivors.fits(member, fragment)
         return (
             holding.is_as_joined(member, fragment)
             and member.unmerged_steps(fragment) >= NEAR * run.config.algorithm.sync_every
-            and not (member.finals or run.links.is_stale(member, fragment))
-            and not run.survivors.carries(member, fragment)
+            and is_recent
+            and not member.finals
         )
 
     def merged(self, round_: Round) -> None:

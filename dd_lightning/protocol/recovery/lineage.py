@@ -190,10 +190,16 @@ class Lineage:
                 for fragment, weights in held.items()
                 if self._completes(fragment, weights, round_tokens, is_source)
             }
-        new = [p for p, weights in held.items() if weights.version not in self._lines[p].rivals]
+        new = [fragment for fragment, weights in held.items() if self._is_new(fragment, weights)]
         for fragment in new:
             self._lines[fragment].rivals.add(held[fragment].version)
         return bool(new)
+
+    def _is_new(self, fragment: int, weights: Weights) -> bool:
+        """Return whether these weights are no rival yet, and have not just lost to richer ones."""
+        line = self._lines[fragment]
+        has_lost = line.replaced_at and weights.tokens <= line.tokens
+        return weights.version not in line.rivals and not has_lost
 
     def _completes(
         self, fragment: int, weights: Weights, round_tokens: float, is_source: bool

@@ -20,6 +20,7 @@ ONCE_FAILED = {
     1799200107: "a survivor has lost the syncer before the others",
     1799200112: "a fragment is recovered twice",
     1799200120: "a fragment goes on without the source",
+    1799200130: "a crash has cut the replacement of merged work short",
 }
 
 
