@@ -75,8 +75,15 @@ def _describe(path: Path, _identity: tuple[int, ...]) -> CheckpointInfo:
     core = read_core(path)
     step = step_of(core)
     tokens = round(core.get("tokens_merged", 0))
-    marks = "snapshot" in core, bool(flaws(core)), "replaced" in core
-    return CheckpointInfo(path.name, step, tokens, core.get("loss"), *marks)
+    return CheckpointInfo(
+        path.name,
+        step,
+        tokens,
+        core.get("loss"),
+        is_snapshot="snapshot" in core,
+        is_mixed=bool(flaws(core)),
+        is_replaced="replaced" in core,
+    )
 
 
 def part_names(checkpoint: Path) -> tuple[str, ...]:
@@ -93,12 +100,22 @@ def _part_names(checkpoint: Path, _identity: tuple[int, ...]) -> tuple[str, ...]
     return tuple(read_core(checkpoint).get("parts", ()))
 
 
+def newest_at(history: Sequence[CheckpointInfo], step: int) -> CheckpointInfo | None:
+    """Return the first of these checkpoints that is at or before a step.
+
+    One that was saved during a recovery bears the step at which that began. The checkpoint from
+    which it began comes before it, since all its fragments are of that step.
+    """
+    earlier = [info for info in history if info.step <= step]
+    whole = (info for info in earlier if info.step == earlier[0].step and not info.is_mixed)
+    return next(whole, earlier[0] if earlier else None)
+
+
 def checkpoint_at(folder: Path, step: int) -> Path:
     """Return the newest checkpoint at or before a step. Raises SettingError."""
     history = read_history(folder)
-    for info in history:
-        if info.step <= step:
-            return folder / info.file
+    if found := newest_at(history, step):
+        return folder / found.file
     steps = ", ".join(map(str, sorted({info.step for info in history}))) or "none"
     raise SettingError(f"{folder} has no checkpoint at or before step {step}; its steps: {steps}.")
 

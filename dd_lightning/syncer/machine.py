@@ -83,7 +83,7 @@ def memory_under(load: Load, config: SyncerConfig, parameters: float, syncers: i
     each = RESTING_BYTES + load.older_bytes + WEIGHT_BYTES * load.thin_groups
     resting = each * parameters * largest_share(config, syncers)
     fragment = WEIGHT_BYTES * parameters / config.algorithm.fragments
-    working = fragment * (WORKING_FRAGMENTS + WHITENING_FRAGMENTS * load.whitens)
+    working = fragment * (WORKING_FRAGMENTS + (WHITENING_FRAGMENTS if load.whitens else 0))
     return EMPTY_BYTES + LOADED_BYTES + resting + working + load.contribution_bytes
 
 
@@ -187,5 +187,6 @@ def request_for(
         whitens=whitens,
     )
     memory = memory_under(highest, config, parameters, syncers) + LAUNCHER_BYTES
-    disk = checkpoint_bytes(config, own, steps, checkpoint_interval_s(config, own) / step_s)
+    # The first syncer's folder holds the parts of all.
+    disk = checkpoint_bytes(config, parameters, steps, checkpoint_interval_s(config, own) / step_s)
     return Request(threads + other_cores, round(memory), round(disk), threads)

@@ -82,6 +82,7 @@ def find_past(run_dir: Path, mirror: Mirror | None, needs_mirror: bool) -> Past:
         )
     if mirror:
         mirror.trusted |= code_in([config, started and started.settings])
+    # After a takeover from an older backup, the folder's numbers may be higher with fewer tokens.
     if copy and (
         checkpoint is None
         or number_of(Path(copy.checkpoint)) > number_of(checkpoint)

@@ -23,7 +23,9 @@ from dd_lightning.protocol import messages as msg
 from dd_lightning.protocol.layout import syncer_of
 from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.run_state import Start
+from dd_lightning.protocol.saving.saved_steps import flaws
 from dd_lightning.protocol.sites import forgetting
+from dd_lightning.syncer.history import CheckpointInfo, newest_at
 from tests.fleet_learner import BOUNDARY, Spec, Toy
 from tests.support.fleet_judge import StrictJudge
 from tests.support.fleet_links import DecodingLife, LinkFleet
@@ -392,15 +394,19 @@ class Churn:
         """As `dd-lightning rollback`, to the newest checkpoint at least so many steps back."""
         syncer = self.syncer
         at_most = max(0, syncer.core.run.progress - steps)
-        found = [key for key, one in enumerate(syncer.saves) if one["state"]["progress"] <= at_most]
+        history = [
+            CheckpointInfo(str(key), one["state"]["progress"], is_mixed=bool(flaws(one["state"])))
+            for key, one in enumerate(syncer.saves)
+        ]
+        found = newest_at(history[::-1], at_most)
         if not self.is_running or not found:
             return
         self.rollbacks += 1
-        target = syncer.saves[found[-1]]
+        target = syncer.saves[int(found.file)]
         syncer.kill_syncer(5.0)
         syncer.rolled_back_in = syncer.epoch = syncer.epoch + 1
         state, _ = rolled_back(target["state"], syncer.core.state(), syncer.epoch, self.rollbacks)
-        syncer.saves[found[-1] :] = [target | {"state": state, "intervals": syncer.intervals}]
+        syncer.saves[int(found.file) :] = [target | {"state": state, "intervals": syncer.intervals}]
 
     # ------------------------------------------------------------------ what must hold
 

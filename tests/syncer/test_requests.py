@@ -46,6 +46,8 @@ def test_the_disk_holds_what_a_run_of_that_length_keeps(estimate):
     assert files(100) == 2  # the first weights and the last
     assert files(100) < files(40_000) < files(-1)
     assert files(-1) == 3 + 12 + 2  # the newest, the history, the first and the next
+    shared = estimate("--steps 100 syncers=2")["syncer_job_disk"]
+    assert shared / CHECKPOINT_BYTES == 2  # the first syncer's folder holds the whole model
 
 
 def test_the_thread_that_encrypts_limits_a_large_run_and_the_advice_lifts_that(estimate):

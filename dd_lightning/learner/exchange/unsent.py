@@ -40,7 +40,8 @@ from dd_lightning.protocol.layout import interleaved
 from dd_lightning.protocol.learner_core import JoinState
 from dd_lightning.scheduler import UNSENT
 
-FORMAT = 2  # 1 did not say which tokens the weights contain
+# 1 did not say which tokens the weights contain, and 2 had a record for each of several syncers.
+FORMAT = 3
 POLL_S = 0.02
 UNANSWERED_JOINS = 1000  # more than the process that wrote the file can have sent since
 
@@ -54,7 +55,6 @@ def save_unsent(file: Path, syncer: Attachment, welcome: Welcome, reason: str) -
     core = syncer.core
     link = syncer.link
     part = {
-        "is_whole": True,  # also with several syncers
         "join": msgspec.json.encode(replace(link.first_join, sizes=link.sizes)).decode(),
         "welcome": msgspec.json.encode(welcome).decode(),
         "ledger": record_cut(core, core.mark),
@@ -146,11 +146,11 @@ def _attach(part: Mapping[str, Any], reason: str, runtime: SocketRuntime) -> Att
 
 
 def _as_one(parts: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Return the file's record. Before release 0.9.0 it had one for each of several syncers."""
+    """Return one record for those of a file before format 3, which had one for each syncer."""
     first = parts[0]
     welcomes = [msgspec.json.decode(part["welcome"], type=Welcome) for part in parts]
     count = int((welcomes[0].config["shard"] or "0/1").partition("/")[2])
-    if count == 1 or first.get("is_whole"):
+    if count == 1:
         return first
     if len(parts) < count:
         raise ValueError(f"it is from before 0.9.0, and for only {len(parts)} of {count} syncers")
@@ -190,7 +190,7 @@ def hand_in(file: Path) -> None:
         saved = torch.load(file, map_location="cpu", weights_only=True)
         if saved["format"] > FORMAT:
             raise ValueError(f"it has format {saved['format']}, and this version reads {FORMAT}")
-        part = _as_one(saved["parts"])
+        part = saved["parts"][0] if saved["format"] >= 3 else _as_one(saved["parts"])
         syncer = _attach(part, saved["reason"], runtime)
         welcome = msgspec.json.decode(part["welcome"], type=Welcome)
         unconfirmed = _upload(syncer, welcome, saved["reason"], stop)

@@ -44,10 +44,11 @@ def answers_at(run: RunState, members: Sequence[Member], now: float) -> float:
     """Return when the last slow learner can answer a pull sent now, or `now` if none is slow."""
     times = [now]
     for member in slow_ones(run, members):
-        ends_s = member.stepped_s + _step_s(
-            member
-        )  # its present step, as the syncer will hear of it
-        ends_s += _step_s(member) * (now < ends_s < now + member.rtt_s)
+        step_s = _step_s(member)
+        ends_s = member.stepped_s + step_s  # its present step, as the syncer will hear of it
+        misses_this_step = now < ends_s < now + member.rtt_s  # the pull arrives after its end
+        if misses_this_step:
+            ends_s += step_s
         if run.links.part(member).bits:
             ends_s = max(ends_s, now + member.rtt_s) + _travel_s(run, member) - member.rtt_s
         times.append(ends_s)

@@ -75,8 +75,9 @@ class LastMerge(SyncerPlugin):
             return False
         members = [member for member in run.in_state(TRAINING, FINISHING) if not member.released]
         link = links.of(member)
-        thin = sum(links.part(member).takes_turns for member in members)
-        if 2 * thin > len(members) and link.up.allowance.share == link.down.allowance.share == 1:
+        thin = [peer for peer in members if links.part(peer).takes_turns]
+        has_every_turn = link.up.allowance.share == link.down.allowance.share == 1
+        if 2 * len(thin) > len(members) and has_every_turn:
             return False  # most of the last work is worth a wait of less than H steps
         if any(run.survivors.has_trained_on(member, fragment) for fragment in member.finals):
             return False
@@ -84,7 +85,7 @@ class LastMerge(SyncerPlugin):
         if any(run.survivors.is_needed(member, fragment, members) for fragment in withheld):
             return False
         # a link that has brought nothing yet is not known to be faster
-        return links.holds_up(member, [member for member in members if any(member.account.merged)])
+        return links.holds_up(member, [peer for peer in members if any(peer.account.merged)])
 
     def is_complete(self, now: float) -> bool:
         """Whether the global weights are the run's final ones."""

@@ -123,6 +123,7 @@ class Sizes:
         self.step_tokens = self._tokens_per_s * self.step_s
         kept = [size for size in expected if not size.away_s or size.away_s < self.patience_s]
         self._sizes = {size.slot: size for size in kept}
+        # Negated twice, so that of two equal halves the smaller batch counts.
         self.batch = -reached_by_most(kept, lambda size: -size.batch) if kept else 0.0
         self.small = frozenset(size.learner for size in kept if self.worth(size.batch) < 1)
         self.largest = tuple(sorted(kept, key=lambda size: -size.tokens_per_s)[:MOST_SIZES])

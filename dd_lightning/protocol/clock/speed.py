@@ -147,8 +147,7 @@ class RunSpeed:
             if name in run.members and run.members[name].join.continues and share is None:
                 run.tokens.missed_steps.pop(name, None)  # it has trained while the syncer was away
             elif share is not None:
-                run.tokens.forgone += (
-                    run.tokens.missed_steps.pop(name, 0) * share * run.sizes.step_tokens
-                )
+                missed = run.tokens.missed_steps.pop(name, 0)
+                run.tokens.forgone += missed * share * run.sizes.step_tokens
             elif name not in run.exits.revoked and name not in run.exits.finished:
                 run.tokens.missed_steps[name] = run.tokens.missed_steps.get(name, 0) + steps

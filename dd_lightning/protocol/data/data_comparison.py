@@ -78,7 +78,8 @@ class DataComparison(SyncerPlugin):
                 continue
             if not (by_steps and other_by_steps):  # their `max_steps` were compared at the join
                 self._compare_lengths(name, own, other, theirs)
-            if 2 * len({*own.whole} & {*theirs.whole}) < min(len(own.whole), len(theirs.whole)):
+            in_both = len({*own.whole} & {*theirs.whole})
+            if 2 * in_both < min(len(own.whole), len(theirs.whole)):
                 self.run.warn_once("not one whole", NOT_ONE_WHOLE.format(other, name))
             self._find_leak(name, own, other, theirs)
             self._find_leak(other, theirs, name, own)
@@ -128,7 +129,12 @@ def repeated_share(own: Sequence[int], theirs: Sequence[int], is_part: bool) -> 
         return share if share >= LEAST_IN_PARTS else 0.0
     # Two shuffles of one data set have all samples in common too. Only one order is suspect: the
     # streams' first halves then agree, and the samples' places correlate.
-    early = 2 * sum(2 * a < len(ours) and 2 * b < len(others) for a, b in common) / len(ours)
+    in_first_halves = [
+        our_place
+        for our_place, their_place in common
+        if 2 * our_place < len(ours) and 2 * their_place < len(others)
+    ]
+    early = 2 * len(in_first_halves) / len(ours)
     least = max(LEAST_CORRELATION, LEAST_SIGMAS / len(common) ** 0.5)
     is_alike = early >= LEAST_EARLY and correlation(*zip(*common, strict=True)) >= least
     return share if is_alike and share >= LEAST_COMMON else 0.0

@@ -134,11 +134,8 @@ class DataSlots:
         """If all of these slots are taken, free that of the learner which is gone longest,
         provided that enough are left for the newcomers ahead."""
         run = self.run
-        if (
-            not self._promised_to_others(newcomer)
-            .union(run.arrivals.slots.values())
-            .issuperset(slots)
-        ):
+        taken = self._promised_to_others(newcomer).union(run.arrivals.slots.values())
+        if not taken.issuperset(slots):
             return
         holders = [learner for learner, slot in run.arrivals.slots.items() if slot in slots]
         gone = [learner for learner in holders if self._free_from_s(learner) <= now]

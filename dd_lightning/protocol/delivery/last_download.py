@@ -31,9 +31,9 @@ class LastDownloads(SyncerPlugin):
             member.sent_whole = fragment  # the learner asks in order, and repeats its question
             version = run.versions[fragment]
             upto = member.account.merged_upto[fragment]
-            to = member.session, member.generation
+            made_by = run.fragments.made_by[fragment]
             run.actions.append(
-                SendFragment(*to, fragment, version, run.fragments.made_by[fragment], upto)
+                SendFragment(member.session, member.generation, fragment, version, made_by, upto)
             )
 
 

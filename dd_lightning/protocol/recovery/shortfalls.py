@@ -200,7 +200,8 @@ class Shortfalls:
             if reached - self.run.lineage.contents(fragment).step >= self._usual_steps:
                 claim = self._claim(fragment)
                 claim.reached = max(claim.reached, reached)
-                claim.covered = max(claim.covered, reached * is_held)
+                if is_held:
+                    claim.covered = max(claim.covered, reached)
 
     @property
     def _usual_steps(self) -> float:
@@ -221,7 +222,10 @@ class Shortfalls:
         For a recovery merge, `source` are the weights that it builds on.
         """
         run = self.run
-        (self._recovered.discard if source is None else self._recovered.add)(fragment)
+        if source is None:
+            self._recovered.discard(fragment)
+        else:
+            self._recovered.add(fragment)
         if source is not None and source.version[0] == self._sound_from.get(fragment):
             del self._sound_from[fragment]
             if not self._sound_from:

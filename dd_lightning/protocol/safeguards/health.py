@@ -83,8 +83,8 @@ class Health:
         record.total += 1
         if not record.in_a_row:
             record.first_step = header.step
-        # Until a rebuilt run has re-anchored, a reload may bring the faulty weights back.
         is_new_episode = abs(header.step - record.counted_step) >= EPISODE
+        # Until a rebuilt run has re-anchored, a reload may bring the faulty weights back.
         is_relapse = is_new_episode and not run.fragments.reanchor
         counts = is_relapse or not record.in_a_row
         if counts:

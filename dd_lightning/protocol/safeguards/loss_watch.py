@@ -73,7 +73,7 @@ class LossWatch:
     def has_new_data(self, member: Member) -> None:
         """Forget the learner's past losses, unless they had risen before its data changed."""
         curve = self._curves.get(member.learner)
-        if curve and (not self.is_high(member.learner)):
+        if curve and not self.is_high(member.learner):
             curve.step = member.step
             curve.best = math.inf
             curve.spread = 0.0

@@ -101,9 +101,8 @@ class Attendance:
         return {name: self._absence(name) for name in sorted(names)}
 
     def _absence(self, name: str) -> Absence:
-        has_trained = (
-            name in self.run.arrivals.generations or self.run.sizes.share_of(name) is not None
-        )
+        run = self.run
+        has_trained = name in run.arrivals.generations or run.sizes.share_of(name) is not None
         return self._absences.get(name, Absence(NOT_BACK if has_trained else NOT_JOINED))
 
     def is_added(self, name: str) -> bool:

@@ -30,17 +30,14 @@ def was_forgotten(run: RunState, join: Join) -> bool:
     """
     is_unknown = join.generation > 0 and join.learner not in run.arrivals.generations
     may_be_unrecorded = run.history.restored_epoch <= join.epoch < run.epoch
-    return (
-        is_unknown
-        and join.generation <= run.arrivals.forgotten_generation
-        and not may_be_unrecorded
-    )
+    is_old_enough = join.generation <= run.arrivals.forgotten_generation
+    return is_unknown and is_old_enough and not may_be_unrecorded
 
 
 def _forget(run: RunState, learner: str) -> None:
-    for account in [
-        account for account in run.tokens.accounts.values() if account.learner == learner
-    ]:
+    arrivals = run.arrivals
+    accounts = [account for account in run.tokens.accounts.values() if account.learner == learner]
+    for account in accounts:
         account.ended = account.ended or "dead"
         account.close(run.book_loss)
         run.fold(account)
@@ -49,9 +46,8 @@ def _forget(run: RunState, learner: str) -> None:
     total = run.tokens.past.setdefault(FORGOTTEN, PastLives([0] * fragments, [0] * fragments))
     if learner in run.tokens.past:
         total.absorb(run.tokens.past.pop(learner))
-    run.arrivals.forgotten_generation = max(
-        run.arrivals.forgotten_generation, run.arrivals.generations.pop(learner)
-    )
+    generation = arrivals.generations.pop(learner)
+    arrivals.forgotten_generation = max(arrivals.forgotten_generation, generation)
     run.members.pop(learner, None)
     run.exits.lost_at.pop(learner, None)
     for known in [*run.learner_tables, *run.fragments.contains]:
@@ -61,8 +57,8 @@ def _forget(run: RunState, learner: str) -> None:
     if run.first_weights.learner == learner:
         run.first_weights.learner = None
     run.exits.begins_anew.discard(learner)
-    run.arrivals.sessions = {
-        name: bound for name, bound in run.arrivals.sessions.items() if bound[0] != learner
+    arrivals.sessions = {
+        name: bound for name, bound in arrivals.sessions.items() if bound[0] != learner
     }
     for key in [key for key in run.notices.warned if key.partition(" ")[2] == learner]:
         run.end_problem(key)

@@ -59,11 +59,9 @@ class PlannedLearners:
             *self._unseen(),
         ]
         queue_s = run.config.timeouts.queue_s
-        if (
-            run.is_done
-            or not (self._count and missing and queue_s)
-            or (run.config.algorithm.clock == "own" and not run.config.planned)
-        ):
+        may_come = self._count and missing and queue_s
+        is_unplanned = run.config.algorithm.clock == "own" and not run.config.planned
+        if run.is_done or is_unplanned or not may_come:
             return False
         self.until_s = min(self.until_s, (now if since_s is None else since_s) + queue_s)
         if now < self.until_s:

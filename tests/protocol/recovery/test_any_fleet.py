@@ -16,7 +16,6 @@ ONCE_FAILED = {
     1799200036: "a faster and poorer survivor displaces the source",
     1799200039: "a small and a slow site make a quorum without the large one",
     1799200060: "the first round waits long for the sites",
-    1799200081: "data repeat after a second restart",
     1799200107: "a survivor has lost the syncer before the others",
     1799200112: "a fragment is recovered twice",
     1799200120: "a fragment goes on without the source",

@@ -1,6 +1,7 @@
 """The model keeps its training while machines, links and syncers come and go."""
 
 import pytest
+import torch
 
 from dd_lightning.protocol import pacing
 from dd_lightning.protocol.saving.saved_steps import flaws
@@ -217,6 +218,24 @@ def test_a_checkpoint_during_a_recovery_is_not_due_or_says_that_it_is_mixed():
     syncer.core.request_checkpoint(churn.now)
     state = churn.run(240).syncer.saved["state"]
     assert state["progress"] < 40 and "saved during a recovery" in str(flaws(state))
+
+
+def test_a_rollback_takes_the_checkpoint_from_before_a_recovery_and_not_a_mixed_one():
+    churn = Churn([THIN], steps=300).run(100)
+    churn.restart_syncer(0, 5)
+    churn.run(160).syncer.core.request_checkpoint(churn.now)
+    assert flaws(churn.run(175).syncer.saved["state"])
+    churn.roll_back(300)
+    assert not any(map(torch.any, churn.syncer.saved["theta"]))  # the first weights are zero
+
+
+def test_repeated_data_are_named_also_if_the_syncer_is_restarted_before_their_site_returns():
+    churn = Churn([GOOD, GOOD], steps=300).run(100)
+    churn.restart_syncer(0, 5)
+    churn.replace_machine(0, 90)
+    churn.run(170).syncer.core.request_checkpoint(churn.now)
+    churn.run(172).restart_syncer(0, 1)
+    assert churn.run(230).said(["learner 1002 continues its data from a checkpoint"])
 
 
 def test_a_checkpoint_says_that_it_is_mixed_also_if_the_recovery_has_waited_for_sites():
