@@ -485,6 +485,10 @@ class SyncerServer:
             self.request_stop("an operator's stop")
         if not operators.stops[SAVE]:
             return
+        if self._shards is not None and not self._shards.has_begun and core.run.initialized:
+            # No learner is admitted meanwhile, so none would hear of the end.
+            operators.phase_ended(SAVE, {}, self._shards.why_not_ready)
+            return
         if self._saving is None:
             self._saving = Saving(
                 core.checkpoints, now, core.config.timeouts.flush, self.uploaded, recovers=True

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import shutil
 import signal
 import threading
@@ -205,6 +206,18 @@ def test_sigterm_to_a_further_syncer_saves_the_run_first(tmp_path):
     merges = [row for row in roles.events("merge") if row["epoch"] == 1]
     versions = roles.events("syncer_start")[1]["versions"]
     assert sum(number for _, number in versions) == len(merges)
+
+
+def test_a_run_is_not_stopped_while_a_syncer_is_away(tmp_path, capsys):
+    """No learner is connected then, so none would be told."""
+    with Roles(tmp_path) as roles:
+        first, second = roles.syncer(0), roles.syncer(1, 1, "checkpoint.begun:3")
+        learners = [roles.learner(name) for name in "01"]
+        assert second.died()
+        until(lambda: len(roles.events("syncer_start")) == 2)
+        assert stop.main([str(roles.run)]) == 1
+        assert re.search("not stopped, and goes on: .* syncer 1 is", capsys.readouterr().err)
+        end_well(roles.syncer(1, 2), first, *learners)
 
 
 @pytest.mark.slow

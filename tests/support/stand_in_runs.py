@@ -60,6 +60,7 @@ def settings_of(
     own: int = 0,
     tcp: str = "none",
     rtts_ms: Sequence[float] = (),
+    loss: float = 0.0,
     **network: Any,
 ) -> Settings:
     """Return the default settings, with a learner behind each link."""
@@ -75,7 +76,8 @@ def settings_of(
         "syncer_region": "hub",
         "learner_regions": sites,
         "links": {
-            f"{site}-hub": {"up_mbit_s": up, "down_mbit_s": down, "rtt_ms": rtt, "tcp": tcp}
+            f"{site}-hub": {"up_mbit_s": up, "down_mbit_s": down, "rtt_ms": rtt}
+            | {"tcp": tcp, "loss": loss}
             for site, (up, down), rtt in zip(
                 sites, links, rtts_ms or [10] * len(links), strict=True
             )

@@ -34,6 +34,7 @@ CUBIC_C = 1.054  # of its mean window on a long path, where it outgrows Reno (RF
 RTO_MIN_S = 0.2  # Linux: a retransmission timeout is the round trip and at least this
 OUTAGE_RTO_S = 0.3  # first timeout seen in an outage; each further one waits twice as long
 SYN_RTO_S = 1.0  # the same for a new connection, which is tried again after 1, 3, 7, … s
+MOST_RESENDS = 8  # of one packet; more are too rare to count in a mean
 MAX_CUTS = 1000  # outages that one chunk may run into before the profile is called unusable
 IN_STEP_CUTS = 8  # after so many, timeouts that keep step with the outages are broken up
 NEVER = float("-inf")
@@ -109,6 +110,21 @@ def flow_rate_bit_s(link: Link, direction: Direction) -> float:
 def transfer_s(link: Link, num_bytes: int, direction: Direction = "up") -> float:
     """Seconds that `num_bytes` need on a warm, undisturbed connection, without the round trip."""
     return num_bytes * BITS_PER_BYTE / flow_rate_bit_s(link, direction)
+
+
+def mean_recovery_s(link: Link, num_bytes: float, direction: Direction) -> float:
+    """Return the mean time by which lost packets delay the end of a transfer.
+
+    This is the mean of what `LinkPath` draws for the packets of one round trip.
+    """
+    rtt_s = link.rtt_ms / 1e3
+    flight = flow_rate_bit_s(link, direction) / BITS_PER_BYTE * rtt_s
+    packets = ceil(min(num_bytes, flight) / SEGMENT_BYTES)
+    waits_s = [rtt_s, *((rtt_s + RTO_MIN_S) * 2**again for again in range(MOST_RESENDS))]
+    return sum(
+        wait_s * (1 - (1 - link.loss**times) ** packets)
+        for times, wait_s in enumerate(waits_s, start=1)
+    )
 
 
 class Serializer:

@@ -219,7 +219,8 @@ def estimate_run(
     is_downloaded = parameters * part < LEAST_ELEMENTS
     late = _late_steps(ways, is_downloaded * fragments * whole / down, step_s)
     # under the run's clock these skip what they have missed, and get a peer's optimizer state
-    skips = [algorithm.shares_clock and one >= algorithm.sync_every / 3 for one in late]
+    may_skip = algorithm.shares_clock and is_downloaded
+    skips = [may_skip and one >= algorithm.sync_every / 3 for one in late]
     with_state = _late_steps(ways, 3 * fragments * whole / down, step_s)
     made = [
         max(0.0, 1 - one / steps) if steps and skip else 1.0

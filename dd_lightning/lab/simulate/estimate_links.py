@@ -24,7 +24,7 @@ from dd_lightning.lab.network import (
     rate_bit_s,
     transfer_s,
 )
-from dd_lightning.lab.network.link import spread
+from dd_lightning.lab.network.link import mean_recovery_s, spread
 from dd_lightning.protocol import AUTO, LATE_SHARE, SyncerConfig
 from dd_lightning.protocol.bandwidth.link_plan import (
     FULL,
@@ -69,11 +69,12 @@ class Way:
     down: Allowance = FULL
     needs_help: bool = False  # it is asked before the others, and keeps its unmerged work
     slowness: float = 1.0  # its step, in steps of the run
+    recovery_s: float = 0.0  # by which lost packets delay the end of each transfer
 
     @property
     def arrival_s(self) -> float:
         """The time from a pull to the arrival of its answer."""
-        return self.rtt_s + self.up_s
+        return self.rtt_s + self.up_s + self.recovery_s
 
     @property
     def busy_s(self) -> float:
@@ -105,7 +106,8 @@ def ways_of(learners: int, network: WanProfile, up: float, down: float, step_s: 
         )
         idles = link.tcp != "none" and step_s > rtt_s + RTO_MIN_S  # else the window stays open
         ramp_s = slow_start_s(uplink, up) if idles else 0.0
-        ways.append(Way(region, rtt_s, alone_s, up_s, down_s, ramp_s))
+        recovery_s = mean_recovery_s(uplink, up, "up")
+        ways.append(Way(region, rtt_s, alone_s, up_s, down_s, ramp_s, recovery_s=recovery_s))
     ups = _sharing_line([way.up_s for way in ways], syncer_line_s(network, sent_up))
     downs = _sharing_line([way.down_s for way in ways], syncer_line_s(network, sent_down))
     return [
@@ -270,8 +272,8 @@ class RoundTimes:
         far_s = nearest_s + (algorithm.grace_cap_steps - 1) * self._step_s
         for index, way in enumerate(self.ways):
             is_slow = way.slowness > SLOW and algorithm.shares_clock
-            up = min(allowance_for(way.up_s, interval_s), self.full)
-            down = min(allowance_for(way.down_s, interval_s), self.full)
+            up = self._settled(way.up_s, way.recovery_s, interval_s)
+            down = self._settled(way.down_s, way.recovery_s, interval_s)
             is_thin = is_limiting(min(up, down), self.full, interval_s / planned_s)
             self.ways[index] = replace(
                 way,
@@ -283,6 +285,19 @@ class RoundTimes:
                 needs_help=is_thin or arrivals_s[index] > far_s or is_slow,
             )
         return interval_s
+
+    def _settled(self, full_s: float, recovery_s: float, interval_s: float) -> Allowance:
+        """Return the allowance at which a link settles.
+
+        The protocol times whole transfers, and fewer bits do not shorten the wait for a lost
+        packet. So a lossy link looks slower after each step down.
+        """
+        allowance = self.full
+        while True:
+            lower = allowance_for(full_s + recovery_s / cost(allowance.bits), interval_s)
+            if not lower < allowance:
+                return allowance
+            allowance = lower
 
     def _decoupled(self, room: int) -> tuple[float, int]:
         """Return the interval that links and round trips allow, and the rounds in flight."""

@@ -108,13 +108,15 @@ class DataSlots:
         run = self.run
         timeouts = self.run.config.timeouts
         if (member := run.members.get(learner)) is None:  # only the checkpoint knows it
-            has_finished = learner in run.exits.finished
-            return run.arrivals.first_join_s + (0.0 if has_finished else timeouts.reanchor)
+            return run.arrivals.first_join_s + (0 if self._is_done(learner) else timeouts.reanchor)
         if member.live:
             return math.inf
         if learner in run.exits.lost_at:
             return run.exits.lost_at[learner] + timeouts.rejoin
         return member.reported_s
+
+    def _is_done(self, learner: str) -> bool:
+        return learner in self.run.exits.revoked or learner in self.run.exits.finished
 
     def _is_kept_for(self, learner: str, now: float) -> bool:
         """Return whether a planned site is expected back, so that a newcomer shares data instead.
@@ -123,8 +125,7 @@ class DataSlots:
         """
         run = self.run
         may_share = run.config.algorithm.max_learners is None
-        is_done = learner in run.exits.revoked or learner in run.exits.finished
-        if is_done or not (may_share and learner in run.config.planned):
+        if self._is_done(learner) or not (may_share and learner in run.config.planned):
             return False
         member = run.members.get(learner)
         left_s = run.arrivals.first_join_s if member is None else member.reported_s

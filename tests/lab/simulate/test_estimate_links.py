@@ -134,6 +134,17 @@ def test_the_time_spent_waiting_is_within_ten_points_of_a_run(mbit_s, overrides,
     assert found.waiting_share == pytest.approx(waiting, abs=0.1)
 
 
+@pytest.mark.parametrize("loss", [pytest.param(0, marks=pytest.mark.slow), 0.02])
+def test_a_far_sites_traffic_is_that_of_a_run(loss, tmp_path):
+    """Without loss it has 4 bits, and with it 1. It never fetches a peer's state."""
+    far = {"tcp": "bbr", "rtts_ms": [1, 250], "loss": loss}
+    found, settings = estimated([FAST, (400, 400)], steps=200, **far)
+    summary = play(settings, tmp_path).summary
+    assert found.effective_h == pytest.approx(summary["effective_h"], rel=0.1)
+    sent = summary["per_learner"]["1"]["wire_bytes"]["up"]
+    assert 200 * found.learners[1].bytes_up_per_step == pytest.approx(sent, rel=0.35)
+
+
 def test_estimate_and_run_take_an_own_network_file(tmp_path, capsys):
     (tmp_path / "my conf" / "network").mkdir(parents=True)
     text = "{name: own, regions: [a, b], syncer_region: a, links: {b-a: {rtt_ms: 9, mbit_s: 9}}}"

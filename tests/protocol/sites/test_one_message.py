@@ -2,6 +2,7 @@
 
 import pytest
 
+from dd_lightning.protocol import SyncerCore
 from dd_lightning.protocol import messages as msg
 from dd_lightning.protocol.sites.site_states import CRASHED, LEFT, STOPPED
 from tests.scripted_core import ScriptedCore
@@ -71,3 +72,13 @@ def test_an_evicted_site_keeps_its_data_until_its_key_is_revoked(is_revoked):
     core.join("7")
     assert run.slots.get("7" if is_revoked else "1") == slot
     assert core.sent("7", msg.Welcome) and said(core, "warning") == []
+
+
+def test_a_resumed_run_gives_a_revoked_sites_data_to_its_successor_at_once():
+    core = old_run()
+    slot = core.core.run.arrivals.slots["1"]
+    core.core = SyncerCore(core.config, run_id="r", epoch=2, restored=core.core.state())
+    core.core.run.attendance.follow_keys({"0", "2", "7"}, core.now)
+    for name in "027":
+        core.join(name, incarnation=f"{name}-b")
+    assert core.core.run.arrivals.slots.get("7") == slot
