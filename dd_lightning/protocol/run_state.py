@@ -564,8 +564,12 @@ class RunState:
         """Whether nobody is here, and several were lost at the same time: then it is this side that
         could not be reached, and they train on."""
         lost = sorted(self.exits.lost_at.values())
-        is_together = len(lost) > 1 and lost[-2] >= lost[-1] - self.config.timeouts.lease
-        return is_together and not self.live
+        lease_s = self.config.timeouts.lease
+        is_together = len(lost) > 1 and lost[-2] >= lost[-1] - lease_s
+        if not is_together or self.live:
+            return False
+        # Machines that were replaced under new ids stay lost, while the run goes on without them.
+        return all(member.reported_s <= lost[-1] + lease_s for member in self.members.values())
 
     @property
     def rejoin_s(self) -> float:

@@ -122,6 +122,11 @@ class Machine:
     def is_alive(self):
         return self.life.alive and not self.life.ended
 
+    @property
+    def holds_a_model(self):
+        """The fragments of a first download that has broken off are none."""
+        return self.life.core is not None and self.life.core.loaded
+
     def step(self, now):
         if not self.is_alive:
             return
@@ -245,6 +250,10 @@ class Syncers(LinkFleet):
         super().write(saved)
         self.saves = [*history, saved]
         self.churn.check_checkpoint(saved)
+
+    def move(self, action, used):
+        with self.churn.strict.merging(action):
+            super().move(action, used)
 
     def outer_step(self, action, average):
         """Weights that lack one merge may take back what that merge has brought."""

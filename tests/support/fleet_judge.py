@@ -53,6 +53,19 @@ class StrictJudge:
             self.destroyed += lost
             self._may_return += lost
 
+    @contextlib.contextmanager
+    def merging(self, merge):
+        """The upload of a machine that has died since brings back some of what was destroyed."""
+        living = {life.incarnation for life in self.churn.syncer.lives if life.alive}
+        if all(held.incarnation in living for held in merge.contributions):
+            yield
+            return
+        before = self._best_in_reach()
+        yield
+        saved = torch.minimum((self._best_in_reach() - before).clamp(min=0), self._may_return)
+        self._may_return -= saved
+        self.destroyed -= saved
+
     def comes_back(self, life):
         """A cut link works again. The run then owes most of what only that machine holds."""
         churn = self.churn
@@ -73,7 +86,7 @@ class StrictJudge:
             machine.life.toy.theta
             for machine in churn.sites.values()
             if machine.is_alive and churn.now >= machine.life.cut_until
-            if machine.life is not without
+            if machine.life is not without and machine.holds_a_model
         ]
         held = [sums(theta) for theta in copies if theta]
         return torch.stack([torch.zeros_like(self.destroyed), *held]).amax(0)

@@ -21,7 +21,7 @@ class JudgedSteps(Steps):
             return
         if self.life.gave_up_in not in (None, self.life.fleet.epoch) and not self.life.training:
             machine.churn.judge.gave_up(float(before.sum()), self.theta[fragment])
-        else:
+        elif machine.holds_a_model or machine.file:
             machine.churn.judge.overwritten(before, self.theta[fragment])
 
 

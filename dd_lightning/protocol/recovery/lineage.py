@@ -175,7 +175,8 @@ class Lineage:
         """Let a learner's fragments replace merged work, if they hold clearly more tokens.
 
         They are judged together, since fragments of two lines would not form a model. Returns
-        whether any of them is a new rival. `is_source` is as in `survivors.py`.
+        whether any of them is a new rival. `is_source`: other fragments have been recovered from
+        this learner, or are about to be.
         """
         trained = merged = 0.0  # its surplus in all tokens, and in those that were merged once
         for fragment, weights in held.items():
@@ -207,8 +208,11 @@ class Lineage:
         """Return whether the fragment has gone on without these weights, unlike the others."""
         line = self._lines[fragment]
         is_richer = weights.tokens > line.tokens + NEAR * round_tokens
-        has_gone_on = not line.is_as_restored and (is_source or not line.replaced_at)
-        return self.is_chosen(weights) and is_richer and has_gone_on
+        if is_source:
+            is_earlier = weights.version[0] < self._epoch
+            return is_richer and is_earlier and not self._continues(fragment, weights)
+        has_gone_on = not (line.is_as_restored or line.replaced_at)
+        return is_richer and has_gone_on and self.is_chosen(weights)
 
     def may_enter(self, upload: Contribution) -> bool:
         """Return whether a contribution can be merged."""

@@ -183,7 +183,7 @@ class Survivors:
         if not (is_late and run.config.algorithm.shares_clock):
             del by_start[run.epoch]
         # While a source is here, `lacks_source` sees to it that no fragment goes on without it.
-        is_source = has_returned and member.learner in self._sources
+        is_source = has_returned and (member.learner in self._sources or self.carries_any(member))
         for held in by_start.values():
             self.has_new_rival |= run.lineage.challenge(held, round_tokens(run, member), is_source)
 

@@ -146,6 +146,13 @@ def test_replaced_machines_are_forgotten_also_across_a_restart():
     assert "1000" not in churn.run().check().syncer.core.state()["generations"]
 
 
+def test_a_run_finishes_although_two_of_its_machines_were_once_lost_together():
+    churn = Churn([GOOD] * 3, steps=60).run(10)
+    for site in (0, 1):
+        churn.replace_machine(site, 10_000)
+    assert churn.run(5000).syncer.done.status == "finished"
+
+
 def test_a_sleeper_that_was_forgotten_is_refused_and_trains_again_as_a_new_machine():
     churn = Churn([GOOD, GOOD], steps=120).run(10)
     churn.sleep(0, 80)
