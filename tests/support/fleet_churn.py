@@ -8,6 +8,7 @@ their *worth* in steps. The toy's merge is a plain average, so that worth keeps 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import heapq
 import random
@@ -87,11 +88,15 @@ class Process(DecodingLife):
                 self.machine.batch = message.data_position
 
     def apply_and_answer(self, now):
+        fleet = self.fleet
+        is_of_the_dead = False
         for fragment, state in enumerate(self.core.fragments):
             if state.arrived:
-                _, tensors = state.arrived
+                message, tensors = state.arrived
                 self.toy.arrived[fragment] = sum(tensors.values()).sum().item()
-        super().apply_and_answer(now)
+                is_of_the_dead |= not fleet.syncer_up or message.version[0] < fleet.epoch
+        with fleet.churn.strict.regaining() if is_of_the_dead else contextlib.nullcontext():
+            super().apply_and_answer(now)
 
     def boundary(self, now, stepped):
         self.machine.boundary(now, stepped)
@@ -252,7 +257,9 @@ class Syncers(LinkFleet):
         self.churn.check_checkpoint(saved)
 
     def move(self, action, used):
-        with self.churn.strict.merging(action):
+        living = {life.incarnation for life in self.lives if life.alive}
+        is_of_the_dead = any(held.incarnation not in living for held in used)
+        with self.churn.strict.regaining() if is_of_the_dead else contextlib.nullcontext():
             super().move(action, used)
 
     def outer_step(self, action, average):

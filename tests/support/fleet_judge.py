@@ -54,12 +54,8 @@ class StrictJudge:
             self._may_return += lost
 
     @contextlib.contextmanager
-    def merging(self, merge):
-        """The upload of a machine that has died since brings back some of what was destroyed."""
-        living = {life.incarnation for life in self.churn.syncer.lives if life.alive}
-        if all(held.incarnation in living for held in merge.contributions):
-            yield
-            return
+    def regaining(self):
+        """Count what the block brings back: a fragment that was on its way when its sender died."""
         before = self._best_in_reach()
         yield
         saved = torch.minimum((self._best_in_reach() - before).clamp(min=0), self._may_return)

@@ -264,7 +264,13 @@ class Lineage:
         """
         held = self._uploaded(upload)
         if held.version[0] != best.version[0]:
-            return False
+            # Each start names the checkpoint's version anew, so both may have trained on that one.
+            fragment = upload.work.fragment
+            saved = self._lines[fragment].newest[1]
+            return all(
+                self._continues(fragment, weights) and weights.version[1] <= saved
+                for weights in (held, best)
+            )
         if abs(held.version[1] - best.version[1]) <= MOST_LAG:
             return True
         brings_more = held.own > best.inherited - held.inherited

@@ -20,6 +20,8 @@ ONCE_FAILED = {
     1799200112: "a fragment is recovered twice",
     1799200120: "a fragment goes on without the source",
     1799200130: "a crash has cut the replacement of merged work short",
+    1799400004: "a sleeper applies one fragment of a syncer that has died",
+    1799400051: "survivors of two starts have trained on one checkpoint",
 }
 
 

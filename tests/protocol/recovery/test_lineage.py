@@ -57,6 +57,23 @@ def test_a_site_that_has_lost_the_syncer_first_is_taken_in_all_fragments_if_it_b
     assert restored().next(0, [best, further_behind]).takes == (True, False)
 
 
+def test_survivors_of_two_starts_are_averaged_if_both_have_trained_on_the_checkpoint():
+    lineage = Lineage(3, H, [(1, 5)])
+    lineage.restore({"lines": [[[1, 5], [1, 4]]]}, [5 * ROUND], 5 * H)
+    first, second = (upload((start, 5), 9 * H, 9 * ROUND) for start in (1, 2))
+    assert lineage.next(0, [first, second]).takes == (True, True)
+    assert lineage.next(0, [first, upload((2, 7), 9 * H, 9 * ROUND)]).takes == (False, True)
+
+
+@pytest.mark.parametrize("is_source", [False, True])
+def test_older_weights_of_a_source_need_only_be_richer_to_complete_a_recovery(is_source):
+    """They hold three rounds more than the checkpoint's five, and others need a lead of four."""
+    lineage = restored()
+    older = Weights((1, 2), 2 * ROUND, 6 * H, 6 * ROUND)
+    lineage.challenge({0: older}, ROUND, is_source)
+    assert lineage.leads(0, older) == is_source
+
+
 def test_many_small_steps_do_not_replace_the_round_of_a_large_newcomer():
     made = merge(restored(), upload((1, 5), 50 * H, ROUND // 2), upload((2, 5), H, ROUND))
     assert made.takes == (True, True) and not made.source

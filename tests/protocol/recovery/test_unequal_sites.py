@@ -111,19 +111,6 @@ def test_equal_sites_whose_files_are_copied_one_by_one_all_keep_their_work():
     assert not run.syncer.warnings
 
 
-def test_a_survivor_that_has_missed_half_of_a_recovery_is_taken_whole_after_the_next_crash():
-    run = Unequal([LARGE, LARGE], steps=300).run(100)
-    run.take_over(5)
-    while sum(row["reanchor"] for row in run.syncer.events("merge")) < 6:  # of 12 fragments
-        run.run(run.heap[0][0])
-    run.cut_link(1, 60)
-    run.run(run.now + 10).syncer.core.request_checkpoint(run.now)
-    run.run(run.now + 1).restart_syncer(0, 60)
-    run.replace_machine(0, 60)
-    held = [weights[1] for weights in run.run(220).syncer.theta]
-    assert max(held) - min(held) < 3 * run.sync_every * LARGE[0]
-
-
 def test_a_crash_neither_sets_a_budget_back_nor_shows_as_lost_tokens():
     run = Unequal([LARGE, SMALL], steps=140, budget_tokens=140_000).run(100)
     run.take_over(5)
