@@ -51,6 +51,7 @@ from dd_lightning.protocol import (
 from dd_lightning.protocol.clock.follower import Follower
 from dd_lightning.protocol.delivery.last_download import DownloadingLink, take_exact
 from dd_lightning.protocol.messages import RUN_STOPPED, WORK_LOST, Clock, ClockTaken, Version
+from dd_lightning.protocol.safeguards.guard import DEFERRED
 from dd_lightning.transport import encode_values
 
 log = logging.getLogger(__name__)
@@ -242,7 +243,7 @@ class Attachment:
             self.values.write(fragment, self.values.near(tensors))
 
     def _refused(self, verdict: Verdict) -> None:
-        if not self.core.reloading:
+        if not self.core.reloading and verdict.reason != DEFERRED:  # deferred work is sent again
             text = "round %d: the contribution of fragment %d was refused: %s"
             text += ". This learner reloads the global weights" * verdict.reload
             log.warning(text, verdict.round, verdict.fragment, verdict.reason)

@@ -179,6 +179,8 @@ class _Loader(_Base):
             for key, value in node.value:
                 if isinstance(key, yaml.ScalarNode) and key.tag != f"{_TAG}merge":
                     name = self.construct_object(key)
+                    if not isinstance(name, Hashable):
+                        raise _error("a key must be a word or a number", key.start_mark)
                     if name in lines:
                         problem = f"the key {name!r} is repeated; line {lines[name]} has it too"
                         raise _error(problem, key.start_mark)

@@ -1,6 +1,6 @@
 """Seconds from a link's return to the first contribution received, after outages of d seconds.
 
-python scripts/benchmarks/bench_outage.py [--seconds 2 5 10 20] [--json] [network=us_eu ...]
+python scripts/benchmarks/bench_outage.py [network=us_eu ...] [--seconds 2 5 10 20] [--json]
 
 Three learners, two of them cut off from the syncer at the same time, again and again in one run.
 """
@@ -48,7 +48,8 @@ def figures(folder: Path) -> list[dict[str, Any]]:
         back_s = fault["fired"] + fault["options"]["seconds"]
         mine = [event for event in events if event.get("learner") == learner]
         came = [e["t_s"] for e in mine if e["event"] == "contribution" and e["t_s"] >= back_s]
-        joined = [e for e in mine if e["event"] == "join" and e["t_s"] >= fault["fired"]]
+        joins = (e for e in mine if e["event"] == "join")
+        joined = [e for e in joins if fault["fired"] <= e["t_s"] < back_s + REST_S]
         rtt = [e["rtt_ms_p50"] for e in mine if e["event"] == "learner_stats" and e["rtt_ms_p50"]]
         if not came:
             raise SystemExit(f"bench_outage: learner {learner} never contributed after {back_s} s")

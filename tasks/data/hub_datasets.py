@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -18,9 +18,7 @@ import msgspec
 from dd_lightning.errors import SettingError
 
 from . import fetch
-from .files import (
-    File,
-)
+from .files import File
 from .progress import ProgressLog
 from .refusals import is_busy, remedy
 from .splits import TEST, TRAIN, VALIDATION, role_of_words, roles_of_folders
@@ -77,32 +75,40 @@ def _list(
     path = os.path.expanduser(path)
     where += "" if os.path.exists(path) else " (here there is no file of that name)"
     # A bare name may be a mistyped path, on a machine that never reaches the hub.
-    ask = partial(_asked, path=path, where=where, waits=bool(subsets or split or revision))
+    hub = _Hub(path, revision, where, awaits_hub=bool(subsets or split or revision))
     with _library(where) as datasets:
-        load = partial(ask, datasets.load_dataset_builder, revision=revision)
         if list(subsets) == [ALL]:
-            names = ask(datasets.get_dataset_config_names, revision=revision)
+            names = hub.ask(datasets.get_dataset_config_names)
             subsets = subsets if ALL in names else names
         progress = ProgressLog(f"listing {path}", "subsets", len(subsets))
         for subset in subsets or [None]:  # type: ignore[list-item]
-            builder = load(name=subset)
+            builder = hub.ask(datasets.load_dataset_builder, name=subset)
             splits = {str(name): urls for name, urls in builder.config.data_files.items()}
-            roles = {name: role_of_words(name, beside_train=True) for name in splits}
-            trainable = [name for name in splits if roles[name] not in (VALIDATION, TEST)]
-            by_default = [TRAIN] if len(trainable) > 1 else trainable
-            wanted = split.split("+") if split else by_default
+            wanted = split.split("+") if split else _default_splits(splits)
             if not set(wanted) <= set(splits):
                 raise SettingError(
                     f"{where}, whose splits are {', '.join(splits)}, not {split or TRAIN!r}: name "
                     f"one, as in '{setting}={{path:{path},split:{next(iter(splits))}}}'"
                 )
             for name, urls in splits.items():
-                if name in wanted or name not in trainable:
-                    role = TRAIN if name in wanted else str(roles[name])
+                role = TRAIN if name in wanted else _held_out_role(name)
+                if role is not None:
                     listing[role] += _files(urls, builder.base_path)
             progress.advance()
     # subsets may overlap, as `all` and its parts do
     return {role: list({file.url: file for file in listing[role]}.values()) for role in listing}
+
+
+def _held_out_role(split: str) -> str | None:
+    """Return VALIDATION or TEST if a split is named for that, and else None."""
+    role = role_of_words(split, beside_train=True)
+    return role if role in (VALIDATION, TEST) else None
+
+
+def _default_splits(splits: Iterable[str]) -> list[str]:
+    """Return the only split that is not held out, or `train` if there are several."""
+    trainable = [name for name in splits if _held_out_role(name) is None]
+    return [TRAIN] if len(trainable) > 1 else trainable
 
 
 @contextmanager
@@ -121,35 +127,51 @@ def _library(where: str) -> Iterator[Any]:
         config.USE_PARQUET_EXPORT, config.HF_UPDATE_DOWNLOAD_COUNTS = before
 
 
-def _asked(call: Callable[..., Any], path: str, where: str, waits: bool, **more: Any) -> Any:
-    """Call a function of `datasets`, retrying while the hub is busy.
+@dataclass(frozen=True, slots=True)
+class _Hub:
+    """Asks `datasets` about one data set.
 
-    An unreachable hub is retried only if `waits` is true.
+    Attributes:
+        where: the words with which an error begins.
+        awaits_hub: whether to try again if the hub cannot be reached. A busy hub is always awaited.
     """
-    import datasets
-    from datasets.exceptions import DataFilesNotFoundError, DatasetNotFoundError
 
-    def ask() -> Any:
-        try:
-            return call(path, **more)
-        except Exception as error:
-            has_answered = is_busy(error) or remedy(fetch.HUB, error)
-            if isinstance(error, ValueError | RuntimeError):
-                advice = "a subset is named as {path: ..., subset: NAME}, by a list, or as `all`"
-            elif isinstance(error, DataFilesNotFoundError | DatasetNotFoundError) or (
-                os.path.isdir(path) or datasets.config.HF_HUB_OFFLINE
-            ):
-                advice = "check the name or path; a gated or private set needs HF_TOKEN"
-            elif isinstance(error, FileNotFoundError) and "LocalEntryNotFound" in str(error):
-                raise ConnectionError(str(error)) from None  # the library's word for a 429 or 5xx
-            elif not waits and isinstance(error, OSError) and not has_answered:
-                raise fetch.FetchError(f"{where}, but the hub fails: {error}") from error
-            else:
+    path: str
+    revision: str | None
+    where: str
+    awaits_hub: bool
+
+    def ask(self, function: Callable[..., Any], **options: Any) -> Any:
+        """Call a function of `datasets` on the data set, and retry what is worth retrying."""
+
+        def call() -> Any:
+            try:
+                return function(self.path, revision=self.revision, **options)
+            except Exception as error:
+                self._raise_in_our_terms(error)
                 raise
-            message = " ".join(str(error).partition("Example of usage")[0].split())
-            raise fetch.Inaccessible(f"{where}: {message} ({advice})") from error
 
-    return fetch.retried(f"{fetch.HUB}datasets/{path}", ask)
+        return fetch.retried(f"{fetch.HUB}datasets/{self.path}", call)
+
+    def _raise_in_our_terms(self, error: Exception) -> None:
+        """Raise the error that tells `fetch.retried` what to do, unless it knows this one."""
+        import datasets
+        from datasets.exceptions import DataFilesNotFoundError, DatasetNotFoundError
+
+        message = " ".join(str(error).partition("Example of usage")[0].split())
+        if isinstance(error, ValueError | RuntimeError):
+            advice = "a subset is named as {path: ..., subset: NAME}, by a list, or as `all`"
+            raise fetch.Inaccessible(f"{self.where}: {message} ({advice})") from error
+        is_missing = isinstance(error, DataFilesNotFoundError | DatasetNotFoundError)
+        if is_missing or os.path.isdir(self.path) or datasets.config.HF_HUB_OFFLINE:
+            advice = "check the name or path; a gated or private set needs HF_TOKEN"
+            raise fetch.Inaccessible(f"{self.where}: {message} ({advice})") from error
+        if isinstance(error, FileNotFoundError) and "LocalEntryNotFound" in str(error):
+            raise ConnectionError(str(error)) from None  # the library's word for a 429 or 5xx
+        is_refusal = bool(remedy(fetch.HUB, error))
+        is_unreachable = isinstance(error, OSError) and not (is_busy(error) or is_refusal)
+        if is_unreachable and not self.awaits_hub:
+            raise fetch.FetchError(f"{self.where}, but the hub fails: {error}") from error
 
 
 def _files(urls: Sequence[str], base: str) -> list[File]:

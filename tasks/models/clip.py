@@ -108,17 +108,13 @@ class CLIPModule(PretrainingModule):
             raise SettingError(f"prompts is {prompts!r}; allowed: {', '.join(PROMPTS)}.")
         self._prompts = prompts
         self._decays_positions = check_flag("decay_positions", decay_positions)
-        self._name, self.config = _find(model)
-        self._own_config = copy.deepcopy(self.config)
         self._loss = loss
-        _check_config(self.config, config or {})
-        self._published = _published_towers(image_tower, text_tower, self.config, config or {})
-        for tower, published in self._published.items():
-            self.config[CONFIGS[tower]] = published.config
-        _check_same_tokenizer(self.config["text_cfg"], (config or {}).get("text_cfg", {}))
-        for name, value in (config or {}).items():
-            is_part = isinstance(value, Mapping)
-            self.config[name] = {**self.config.get(name, {}), **value} if is_part else value
+        changes = config or {}
+        # `_base_config` is that of `model` as published, and `self.config` the one that is built.
+        self._name, self._base_config = _find(model)
+        _check_config(self._base_config, changes)
+        self._published = _published_towers(image_tower, text_tower, self._base_config, changes)
+        self.config = _changed_config(self._base_config, self._published, changes)
         self._has_checkpoint = _has_checkpoint(self._name, pretrained)
         has_default_towers = pretrained_towers in (TOWERS, [*TOWERS])
         if self._published and not self._has_checkpoint and has_default_towers:
@@ -126,15 +122,11 @@ class CLIPModule(PretrainingModule):
             pretrained_towers = list(self._published) if pretrained else TOWERS
         self._towers = Towers(pretrained_towers, lock, unlocked_groups, bool(pretrained))
         self._pretrained = _checked_weights(self._name, pretrained, self.config, self._towers)
-        self._towers.check_config(config or {})
+        self._towers.check_config(changes)
         self._micro_batch_size = micro_batch_size
         if micro_batch_size is not None:
             self._micro_batch_size = int(check_number("micro_batch_size", micro_batch_size, 1))
-        if loss == "siglip" and self.config.get("init_logit_bias") is None:
-            self.config |= SIGLIP_START
-        if isinstance(pretrained, str):
-            tag = open_clip.get_pretrained_cfg(self._name, pretrained)
-            self.config |= {"quick_gelu": True} if tag.get("quick_gelu") else {}
+        self.config |= self._implied_config(pretrained)
         allowed = "values as in open_clip's model_configs"
         with applying("config", config, allowed) if config else nullcontext():
             self._preprocess = self._check_model()
@@ -154,6 +146,18 @@ class CLIPModule(PretrainingModule):
         )
         self._pairs: list[tuple[Tensor, ...]] = []  # of a validation: embeddings, and keys
         self._class_embeddings: Tensor | None = None
+
+    def _implied_config(self, pretrained: bool | str) -> dict[str, Any]:
+        """Return the fields that the loss, or the tag of the pretrained weights, calls for."""
+        import open_clip
+
+        fields: dict[str, Any] = {}
+        if self._loss == "siglip" and self.config.get("init_logit_bias") is None:
+            fields |= SIGLIP_START
+        is_tag = isinstance(pretrained, str)
+        if is_tag and open_clip.get_pretrained_cfg(self._name, pretrained).get("quick_gelu"):
+            fields["quick_gelu"] = True
+        return fields
 
     def _check_model(self) -> dict[str, Any]:
         """Build the network without memory, and return its settings for preprocessing."""
@@ -207,11 +211,12 @@ class CLIPModule(PretrainingModule):
             return image_transform_v2(PreprocessCfg(**self._preprocess), train, dict(self._aug_cfg))
 
     def build(self, weights: bool) -> nn.Module:
+        """Make the network. A tower's weights are random, `model`'s, or a published tower's."""
         towers = self._towers
         loaded = towers.pretrained if weights and self._pretrained else ()
         from_model = [tower for tower in loaded if tower not in self._published]
         loads_whole_checkpoint = self._has_checkpoint and len(from_model) == len(TOWERS)
-        network = self._create(self.config, weights, loads_whole_checkpoint)
+        network = self._create(self.config, weights=weights, loads=loads_whole_checkpoint)
         if from_model and not loads_whole_checkpoint:
             self._load_towers(network, from_model)
         for tower, published in self._published.items():
@@ -229,26 +234,31 @@ class CLIPModule(PretrainingModule):
     def _load_towers(self, network: nn.Module, towers: Sequence[str]) -> None:
         """Give some towers the weights of `model`'s checkpoint, or else those of their library."""
         others = (CONFIGS[name] for name in TOWERS if name not in towers)
-        config = self.config | {name: self._own_config[name] for name in others}
+        config = self.config | {name: self._base_config[name] for name in others}
         if self._has_checkpoint:  # which may have been trained with the other loss
-            config["init_logit_bias"] = self._own_config.get("init_logit_bias")
+            config["init_logit_bias"] = self._base_config.get("init_logit_bias")
         # A new projection may be locked too, so every learner must initialize it alike.
         with torch.random.fork_rng([]):
             torch.default_generator.manual_seed(0)
-            from_library = () if self._has_checkpoint else towers
-            copy_towers(
-                self._create(config, True, self._has_checkpoint, from_library), network, towers
-            )
+            if self._has_checkpoint:
+                source = self._create(config, weights=True, loads=True)
+            else:
+                source = self._create(config, weights=True, loads=False, from_library=towers)
+            copy_towers(source, network, towers)
 
     def _create(
-        self, config: Mapping[str, Any], weights: bool, loads: bool, own: Sequence[str] = ()
+        self,
+        config: Mapping[str, Any],
+        weights: bool,
+        loads: bool,
+        from_library: Sequence[str] = (),
     ) -> nn.Module:
         """Make open_clip's model.
 
         Args:
             weights: False builds the model on the meta device.
             loads: whether to load the checkpoint of the whole model.
-            own: the towers that load their pretrained weights from timm or transformers.
+            from_library: the towers that load their pretrained weights from timm or transformers.
         """
         import open_clip
 
@@ -256,7 +266,7 @@ class CLIPModule(PretrainingModule):
         config.pop("custom_text", None)  # open_clip chooses the class by its own copy
         for tower, library in LIBRARIES.items():
             if config[CONFIGS[tower]].get(f"{library}_model_name"):
-                config[CONFIGS[tower]][f"{library}_model_pretrained"] = tower in own
+                config[CONFIGS[tower]][f"{library}_model_pretrained"] = tower in from_library
 
         image = self._published.get("image")
 
@@ -436,12 +446,33 @@ def _published_towers(
     return towers
 
 
+def _changed_config(
+    base: Mapping[str, Any],
+    published: Mapping[str, ImageTower | TextTower],
+    changes: Mapping[str, Any],
+) -> dict[str, Any]:
+    """Return a copy of a model's configuration with the published towers and the user's changes."""
+    config = copy.deepcopy(dict(base))
+    for tower, replacement in published.items():
+        config[CONFIGS[tower]] = replacement.config
+    _check_same_tokenizer(config["text_cfg"], changes.get("text_cfg", {}))
+    for name, value in changes.items():
+        is_section = isinstance(value, Mapping)
+        config[name] = {**config.get(name, {}), **value} if is_section else value
+    return config
+
+
+def _is_hub_or_folder(name: str) -> bool:
+    """Return whether a model is named `hf-hub:...` or `local-dir:...`."""
+    return ":" in name
+
+
 def _has_checkpoint(name: str, pretrained: bool | str) -> bool:
     """Whether the weights of a whole model are named, and not only those of single towers."""
     if name.startswith("local-dir:"):
         folder = Path(name.removeprefix("local-dir:"))
         return any(file.suffix in CHECKPOINTS for file in folder.iterdir())
-    return ":" in name or isinstance(pretrained, str)
+    return _is_hub_or_folder(name) or isinstance(pretrained, str)
 
 
 def _in_words(classes: list[str]) -> list[str]:
@@ -491,9 +522,9 @@ def _checked_weights(
         return True
     if name.startswith(f"local-dir:{PRESETS}"):
         allowed = "false, since a preset has no weights"
-    elif ":" in name and _has_checkpoint(name, pretrained):
+    elif _is_hub_or_folder(name) and _has_checkpoint(name, pretrained):
         allowed = "true, false"
-    elif ":" in name:
+    elif _is_hub_or_folder(name):
         allowed = "false, since its folder has no weights; true only if all pretrained_towers are "
         allowed += "models of timm or transformers"
     else:

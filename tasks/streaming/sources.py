@@ -21,7 +21,6 @@ from dd_lightning.tasks.data.files import (
     Roles,
     by_role,
     describe,
-    keep,
     list_files,
     role_of,
 )
@@ -58,12 +57,12 @@ def find_sources(
     Raises:
         ValueError: a path is wrong, or holds nothing that `formats` reads.
     """
-    explicit = (
-        find_validation(validation, "validation", formats, account, order) if validation else []
-    )
-    reserved = {file.identity for source in explicit for file in source.files}
-    sources = Sources([], list(explicit))
-    held_out = []
+    named_sets = []
+    if validation:
+        named_sets = find_validation(validation, "validation", formats, account, order)
+    reserved = {file.identity for source in named_sets for file in source.files}
+    sources = Sources([], list(named_sets))
+    descriptions = []  # of what each component holds out
     for component in [] if train is False else read_mixture(train, "task.data.train"):
         roles = _listed(component, "train", formats, account, order)
         files = [file for file in roles.train if not reserved or file.identity not in reserved]
@@ -74,24 +73,25 @@ def find_sources(
             )
         source = _source(component, files, formats, order)
         account.sources.insert(len(sources.train), _describe("train", source))
-        if explicit or validation is False:
-            used = [file for file in roles.validation if file.identity in reserved]
-            why = (
-                "a validation set beside the one that is named" if explicit else "a validation set"
-            )
-            keep(roles.validation, used, why, account)
+        if named_sets:
+            unused = [file for file in roles.validation if file.identity not in reserved]
+            _leave_out(unused, "a validation set beside the one that is named", account)
+        elif validation is False:
+            _leave_out(roles.validation, "a validation set", account)
         elif roles.validation:
             sources.validation.append(_source(component, roles.validation, formats, order))
             account.sources.append(_describe("validation", sources.validation[-1]))
-            held_out.append(f"the files of {source.name} that are named for validation")
+            descriptions.append(f"the files of {source.name} that are named for validation")
         else:
-            source, held, words = source.split()
-            sources.validation.append(held)
-            held_out.append(words)
+            source, held_out, description = source.split()
+            sources.validation.append(held_out)
+            descriptions.append(description)
         sources.train.append(source)
-    if not explicit:
+    if named_sets:
+        account.held_out = "the files of task.data.validation"
+    else:
         _check_apart(sources)
-    account.held_out = "the files of task.data.validation" if explicit else "; ".join(held_out)
+        account.held_out = "; ".join(descriptions)
     return sources
 
 
@@ -115,7 +115,7 @@ def find_training(
     sources = []
     for component in read_mixture(value, f"task.data.{role}"):
         roles = _listed(component, role, formats, account, order)
-        keep(roles.validation, [], "a validation set", account)
+        _leave_out(roles.validation, "a validation set", account)
         if not roles.train:
             raise SettingError(f"task.data.{role} has files for validation or testing only")
         sources.append(_source(component, roles.train, formats, order))
@@ -192,12 +192,20 @@ def _lines(content: bytes) -> tuple[str, ...]:
     return tuple(line.strip() for line in decode_text(content)[0].split("\n") if line.strip())
 
 
+def _leave_out(files: Sequence[File], reason: str, account: Account) -> None:
+    for file in files:
+        account.note("left_out", reason, file.name)
+
+
 def _listed(
-    component: Component, role: str, formats: Formats, account: Account, order: str
+    component: Component, key: str, formats: Formats, account: Account, order: str
 ) -> Roles:
-    """List a component's files by role. A setting for validation gives only validation files."""
-    setting = f"task.data.{role}"
-    validates = role in ("validation", "zero_shot")
+    """List the files of a component of `task.data.KEY`, by their roles.
+
+    A setting for validation gives only validation files.
+    """
+    setting = f"task.data.{key}"
+    validates = key in ("validation", "zero_shot")
     choose = formats.select if order == MIXED else formats.select_by_suffix
     selection = (component.subsets, component.split, component.revision)
     if any(selection) or all(map(is_hub_name, component.paths)):
@@ -211,7 +219,7 @@ def _listed(
             held = train if component.split else (held or test or train)
             train = []
         else:
-            keep(test, [], "a test set", account)
+            _leave_out(test, "a test set", account)
         return Roles(
             choose(train, setting, account) if train else [],
             choose(held, setting, account) if held else [],
@@ -221,7 +229,11 @@ def _listed(
         return by_role(files, account)
     roles = by_role(files, Account())
     has_train = any(role_of(file, beside_train=True) == TRAIN for file in roles.train)
-    return Roles([], roles.validation or (roles.test if has_train else []) or files)
+    if roles.validation:
+        return Roles([], roles.validation)
+    if has_train and roles.test:  # a folder with splits, but none for validation
+        return Roles([], roles.test)
+    return Roles([], files)
 
 
 def _source(component: Component, files: Sequence[File], formats: Formats, order: str) -> Source:

@@ -60,6 +60,15 @@ class _Middle:
     span: tuple[float, float]  # of the whole document, in epochs
 
 
+class _SavedMiddle(NamedTuple):
+    """A `_Middle` in a feed's state, whose document lies `age` records before the position."""
+
+    turn: int
+    age: int
+    start: int
+    end: int
+
+
 class TextFeed(Feed):
     """Packs documents back to back into int64 sequences of `length` tokens, dropping no token.
 
@@ -102,6 +111,7 @@ class TextFeed(Feed):
     def take(self) -> np.ndarray | None:
         turn = self.drawn % TURNS
         if self._middles and turn not in self._middles and self._nears_end():
+            # The middles belong to this epoch, so they take all turns until they are used up.
             turn = list(self._middles)[self.drawn % len(self._middles)]
         sequence = self._from_middle(turn) if turn in self._middles else self._packed(turn)
         if sequence is not None:
@@ -132,7 +142,7 @@ class TextFeed(Feed):
         if self._middles:
             state["oldest"] = next(iter(self._middles.values())).position.plain()
             state["middles"] = [
-                [turn, self._serial - middle.serial, middle.start, middle.end]
+                list(_SavedMiddle(turn, self._serial - middle.serial, middle.start, middle.end))
                 for turn, middle in self._middles.items()
             ]
         return state
@@ -140,20 +150,21 @@ class TextFeed(Feed):
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore(state)
         self._offset = state["offset"]
-        # A middle's age is the number of records between its document and the feed's position.
-        waiting = {age: (turn, *rest) for turn, age, *rest in state.get("middles", ())}
-        if not waiting:
+        saved = (_SavedMiddle(*values) for values in state.get("middles", ()))
+        by_age = {middle.age: middle for middle in saved}
+        if not by_age:
             return
         # Read again from the oldest such document, to recover the token ids of every middle.
         self._items = self.stream.items(Position(*state["oldest"]), self._epochs)
-        for age, item in zip(range(max(waiting), -1, -1), self._items, strict=False):
-            if age in waiting:
-                (turn, start, end) = waiting[age]
+        ages = range(max(by_age), -1, -1)
+        for age, item in zip(ages, self._items, strict=False):
+            if age in by_age:
+                turn, _, start, end = by_age[age]
                 ids = self._encoded([item])[0].ids
                 self._middles[turn] = _Middle(
                     item.position, ids, self._serial - age, start, end, item.span
                 )
-            if age == 0:
+            if age == 0:  # This is the record at the position, so packing goes on with it.
                 self._ahead += self._encoded([item])
 
     def _waiting(self) -> int:
@@ -180,30 +191,17 @@ class TextFeed(Feed):
         missing = self._length
         while missing and (self._ahead or self._read_ahead()):
             document = self._ahead[0]
-            item = document.item
             ids = document.ids
             is_conversation = ids.ndim == 2
             if is_conversation and ids.shape[1] > missing:
                 break
-            if self._offset or self._begin(document):
+            is_usable = self._offset > 0 or self._begin(document)  # a bad one is never begun
+            if is_usable:
                 parts.append(ids[..., self._offset : self._offset + missing])
                 missing -= parts[-1].shape[-1]
                 self._offset += parts[-1].shape[-1]
-            whole_sequences = (ids.shape[-1] - self._offset) // self._length
-            if whole_sequences > 1 and self.stream.mixing.is_thorough:
-                # Set the middle aside, or this one document would fill whole batches.
-                start = self._offset
-                self._offset += whole_sequences * self._length
-                self._middles[turn] = _Middle(
-                    item.position, ids, self._serial, start, self._offset, item.span
-                )
-            if self._offset < ids.shape[-1]:
-                self._position = item.position
-            else:
-                self._position = item.position._replace(taken=item.position.taken + 1)
-                self._offset = 0
-                self._serial += 1
-                self._ahead.popleft()
+            self._set_middle_aside(document, turn)
+            self._advance(document)
         if missing and not self._ahead:
             self._at_end()
         if missing == self._length:
@@ -214,6 +212,28 @@ class TextFeed(Feed):
             return np.concatenate(parts, dtype=np.int64)
         padding = np.repeat([[self._encoder.end if self._encoder else 0], [IGNORED]], missing, 1)
         return np.concatenate([with_labels(part) for part in (*parts, padding)], axis=1)
+
+    def _set_middle_aside(self, document: _Document, turn: int) -> None:
+        """Keep a long document's whole sequences for later, or it would fill whole batches."""
+        item, _, ids, _ = document
+        whole_sequences = (ids.shape[-1] - self._offset) // self._length
+        if whole_sequences > 1 and self.stream.mixing.is_thorough:
+            start = self._offset
+            self._offset += whole_sequences * self._length
+            self._middles[turn] = _Middle(
+                item.position, ids, self._serial, start, self._offset, item.span
+            )
+
+    def _advance(self, document: _Document) -> None:
+        """Move the position to this document, or past it if it is used up."""
+        position = document.item.position
+        if self._offset < document.ids.shape[-1]:
+            self._position = position
+            return
+        self._position = position._replace(taken=position.taken + 1)
+        self._offset = 0
+        self._serial += 1
+        self._ahead.popleft()
 
     def _begin(self, document: _Document) -> bool:
         """Account for a document, and return whether it is good."""
@@ -248,7 +268,7 @@ class TextFeed(Feed):
             )
 
     def _nears_end(self) -> bool:
-        """Return whether the next sequence may end the epoch, so `_middles` must go first."""
+        """Read ahead by one sequence, and return whether the epoch may end within it."""
         tokens = -self._offset
         index = 0
         while tokens < self._length:

@@ -56,6 +56,7 @@ def test_a_merged_key_may_be_overridden():
 REFUSED = {
     "repeated": ("a: {b: 1}\nc: 2\na: 3\n", "line 3: the key 'a' is repeated; line 1"),
     "repeated below": ("a:\n- {1: x,\n   01: y}\n", "line 3: the key 1 is repeated"),
+    "list as a key": ("a: 1\n!!seq b: 2\n", "line 2"),
     "tab": ("a: 1\nb: [a]\n\tc: 2\n", "line 3: a tab"),
     "no-break space": ("a:\n\u00a0\u00a0b: 1\n", "line 2: the invisible character U+00A0"),
     "fence": ("```yaml\na: 1\n```\n", "line 1: a Markdown fence"),

@@ -27,7 +27,9 @@ from dd_lightning.records.points import BYTES_AXIS, SECONDS_AXIS, TRAIN, VALIDAT
 from dd_lightning.records.quality import own_metric, validation_set_of
 from dd_lightning.settings.yaml_files import read_stored
 
-OVERVIEW = ("validation_loss", "train_loss", "goodput", "tokens_per_s")
+VALIDATION_LOSS = "validation_loss"
+TRAIN_LOSS = "train_loss"
+OVERVIEW = (VALIDATION_LOSS, TRAIN_LOSS, "goodput", "tokens_per_s")
 MOST_LOGGED = 4  # charts of what the training step logs
 BOOKMARK = "Loss and speed"
 AXES = {"steps": None, "time": SECONDS_AXIS, "bytes": BYTES_AXIS}  # each has a bookmark
@@ -76,18 +78,7 @@ def with_choices(
 
 def shown_of(folder: Path) -> Shown:
     """Return the runs of a sweep's folder, or the run of a run's folder. Raises SettingError."""
-    from dd_lightning.lab.report.study import CONFIG, recorded_overrides  # imports pandas
-
-    states = []
-    runs = []
-    for run in runs_in(folder):
-        if (state := run / STATES / "aim.json").is_file():
-            states.append(json.loads(state.read_text()))
-            config = read_stored(run / CONFIG) if (run / CONFIG).is_file() else {}
-            overrides = given_values(recorded_overrides(run) or ())
-            runs.append(
-                StudyRun({"seed": config.get("seed")}, config=config, given=overrides, folder=run)
-            )
+    runs, states = _logged_runs(folder)
     if not runs:
         raise SettingError(f"no run in {folder} was logged to Aim; launch with 'logger=[csv,aim]'.")
     grouping = Grouping(runs)
@@ -107,21 +98,41 @@ def shown_of(folder: Path) -> Shown:
         for name in sorted({*planned} - {*grouping.swept, "seed"}):
             keys = [key for key in _naming_keys(name) if key in configs[-1]]
             (conditions if is_condition(name) else settings).extend(keys[:1])
-            sweep = sweep if keys else None  # later runs would be averaged with unlike ones
+            if not keys:  # Later runs are not shown, as they would be averaged with unlike ones.
+                sweep = None
     # A slower network changes no step of the baseline. It shows only in the time.
     axis = "time" if any(is_below(name, ["network"]) for name in grouping.swept) else "steps"
     if not settings:  # only conditions were swept, so they are what is compared
         conditions, settings = [], conditions
-    last = runs[-1].folder.resolve()
-    named = Path(configs[-1].get("logger.aim.repo", "."))
-    places = (
-        last / states[-1].get("repo", ""),
-        named,
-        *(parent / named for parent in last.parents),
-    )
-    repo = next((place.resolve() for place in places if (place / ".aim").is_dir()), named)
+    repo = _find_repo(runs[-1].folder, states[-1], configs[-1])
     hashes = [state["key"] for state in states]
     return Shown(str(folder), hashes, str(repo), conditions, settings, sweep, axis)
+
+
+def _logged_runs(folder: Path) -> tuple[list[StudyRun], list[dict[str, Any]]]:
+    """Return the folder's runs that were logged to Aim, and the state of each one's logger."""
+    from dd_lightning.lab.report.study import CONFIG, recorded_overrides  # imports pandas
+
+    runs = []
+    states = []
+    for run in runs_in(folder):
+        state_file = run / STATES / "aim.json"
+        if not state_file.is_file():
+            continue
+        states.append(json.loads(state_file.read_text()))
+        config = read_stored(run / CONFIG) if (run / CONFIG).is_file() else {}
+        overrides = given_values(recorded_overrides(run) or ())
+        summary = {"seed": config.get("seed")}
+        runs.append(StudyRun(summary, config=config, given=overrides, folder=run))
+    return runs, states
+
+
+def _find_repo(run: Path, state: Mapping[str, Any], config: Mapping[str, Any]) -> Path:
+    """Return the folder with a run's Aim repository. The run may have been moved since."""
+    run = run.resolve()
+    named = Path(config.get("logger.aim.repo", "."))
+    places = (run / state.get("repo", ""), named, *(parent / named for parent in run.parents))
+    return next((place.resolve() for place in places if (place / ".aim").is_dir()), named)
 
 
 def _naming_keys(name: str) -> tuple[str, ...]:
@@ -143,18 +154,16 @@ def _keys_for(name: str, values: Sequence[str], configs: Sequence[Mapping[str, A
     if name == CODE:
         return [f"{CHOICES}.{CODE}"]
     keys: list[str] = []
-
-    def count(*more: str, given: Sequence[str] = ("",) * len(values)) -> int:
-        """Return how many groups of runs `keys`, `more` and the `given` values tell apart."""
-        rows = zip(given, configs, strict=True)
-        return len({repr([value, *map(flat.get, (*keys, *more))]) for value, flat in rows})
-
+    num_groups = 1  # that `keys` tell apart
     num_values = len(set(values))
     for key in (*_naming_keys(name), *(key for config in configs for key in config)):
-        # Take a key if it tells more runs apart, but none that have the same swept value.
-        if count(key) > count() and count(key, given=values) == num_values:
+        groups = [repr([config.get(each) for each in (*keys, key)]) for config in configs]
+        tells_more_apart = len(set(groups)) > num_groups
+        keeps_equal_values_together = len(set(zip(values, groups, strict=True))) == num_values
+        if tells_more_apart and keeps_equal_values_together:
             keys.append(key)
-        if count() == num_values:
+            num_groups = len(set(groups))
+        if num_groups == num_values:
             break
     return keys
 
@@ -198,7 +207,7 @@ def aim_pages(server: str, shown: Shown | None = None) -> dict[str, str]:
             state = _explorer(shown, _metrics(curves, shown))
             pages[axis] = _bookmark(server, f"{BOOKMARK}: {shown.title}", state)
         elif AXES[axis] in validated:  # Runs of 0.8.0 and earlier have no such curve.
-            state = _explorer(shown, [*_of_validation(validated), OVERVIEW[0]])
+            state = _explorer(shown, [*_of_validation(validated), VALIDATION_LOSS])
             state["chart"]["alignmentConfig"] = {"type": "custom", "metric": AXES[axis]}
             pages[axis] = _bookmark(server, f"Loss by {axis}: {shown.title}", state)
     return pages
@@ -236,15 +245,12 @@ def _of_validation(names: Sequence[str]) -> list[str]:
 def _metrics(curves: Sequence[Mapping[str, Any]], shown: Shown) -> list[str]:
     """Return the curves that are drawn against steps, of those that a run has."""
     names = [curve["name"] for curve in curves if curve["context"] == VALIDATION]
-    logged = sorted(
-        {curve["name"] for curve in curves if TRAIN.items() <= curve["context"].items()}
-    )
-    logged[:0] = sorted(
-        curve["name"] for curve in curves if curve["context"] == {"subset": "merge"}
-    )
+    of_training = {curve["name"] for curve in curves if TRAIN.items() <= curve["context"].items()}
+    of_merges = [curve["name"] for curve in curves if curve["context"] == {"subset": "merge"}]
+    logged = sorted(of_merges) + sorted(of_training)
     of_validation = _of_validation(names)
     if shown.sweep or len(shown.hashes) > 1:
-        return [*(of_validation or OVERVIEW[1:2]), OVERVIEW[0]]
+        return [*(of_validation or [TRAIN_LOSS]), VALIDATION_LOSS]
     return list(dict.fromkeys([*of_validation, *OVERVIEW, *logged[:MOST_LOGGED]]))
 
 

@@ -65,7 +65,8 @@ class Pacing:
         self.own_steps = 0  # that it has made itself, over all restarts
         self.bound = "" if max_steps is None else BY_STEPS  # what ends the loop
         self._rates: StepRates | None = None  # from `start` on
-        self._given: dict[str, list[float]] = {}  # the record of `compare_options`
+        # Optimizer options as the script gave them, to see if a checkpoint has undone a change.
+        self._given: dict[str, list[float]] = {}
         self._idle_steps = 0  # that the loop has made after the run's end
 
     def count_own_steps(self) -> None:
@@ -155,20 +156,30 @@ class Pacing:
         sets_rates = self.adapter.options.sets_rates
         schedules = Schedules(self._as_schedules(), optimizers, self._warn, has_peers, sets_rates)
         schedules.start_step = self.start_step
-        # The key "start_step" of a checkpoint is its position less its own steps.
-        saved_at = self.own_steps + int(self.restored.get("start_step", self.start_step))
-        counts_from_zero = not saved_at and self.bound != BY_ITSELF
-        for schedule in schedules.all:
-            if counts_from_zero and schedule.is_stepped_by_script and schedule.at > 1:
-                self._warn(UNNAMED_START.format(name=schedule.name, at=schedule.at))
+        saved_at = self._saved_position()
+        if not saved_at and self.bound != BY_ITSELF:
+            self._warn_of_earlier_steps(schedules)
         are_new = self.was_interrupted and not self.has_checkpoint  # `fit` has made them anew
         if are_new and not any(schedule.is_stepped_by_script for schedule in schedules.all):
             # A schedule of known length is replayed from its beginning. Any other begins again.
             schedules.begin(self.own_steps, 0 if self.max_steps else saved_at)
         else:
             schedules.begin(self.own_steps, saved_at, self.restored.get("schedules", ""))
-        schedules.has_strayed |= self.was_interrupted and self.max_steps is not None
+        if self.was_interrupted and self.max_steps is not None:
+            schedules.has_strayed = True  # The new loop counts from 0, unlike the position.
         return schedules
+
+    def _saved_position(self) -> int:
+        """Return the position to which the schedulers' state belongs, saved or not."""
+        # A checkpoint's key "start_step" is not our `start_step`, which it calls "continued_at".
+        position_less_own_steps = int(self.restored.get("start_step", self.start_step))
+        return self.own_steps + position_less_own_steps
+
+    def _warn_of_earlier_steps(self, schedules: Schedules) -> None:
+        """Warn of schedulers that have been stepped, although the learner counts from 0."""
+        for schedule in schedules.all:
+            if schedule.is_stepped_by_script and schedule.at > 1:
+                self._warn(UNNAMED_START.format(name=schedule.name, at=schedule.at))
 
     def _warm_up_if_empty(self, optimizers: Sequence[Optimizer]) -> None:
         """Warm the rate up if the optimizers' state is spoilt, out of date, or was never there."""
@@ -183,7 +194,11 @@ class Pacing:
 
     def _has_finite_state(self, optimizers: Sequence[Optimizer]) -> bool:
         """Return whether the optimizers' state is finite on all ranks, each of which calls this."""
-        is_finite = guarded("the optimizer's state", True, all, map(has_finite_state, optimizers))
+        is_finite = guarded(
+            "the optimizer's state",
+            default=True,
+            look=lambda: all(has_finite_state(optimizer) for optimizer in optimizers),
+        )
         if self.group is None:
             return is_finite
         return all(row[0] for row in self.group.all_gather([is_finite]))
@@ -191,8 +206,11 @@ class Pacing:
     def _compare_options(self) -> None:
         """Warn if the checkpoint has undone a change. The script's own hooks have run by now."""
         schedulers = [schedule.scheduler for schedule in self.rates.schedules.all]
-        arguments = (self._given, self.rates.optimizers, schedulers)
-        result = guarded("the optimizer", None, compare_options, *arguments)
+        result = guarded(
+            "the optimizer",
+            default=None,
+            look=lambda: compare_options(self._given, self.rates.optimizers, schedulers),
+        )
         if result is None:
             return
         self._given, warnings = result

@@ -20,7 +20,7 @@ MOST_OF_DEVICE = 1 / 32  # of a GPU's memory: what one fragment may take there, 
 DEFAULT_GPU_MEMORY_BYTES = 80e9
 SMALL_GPU_BYTES = 8e9  # a model whose fragments fit there is decided without asking for the GPU
 MOST_MOMENTUM = 0.9  # the papers'
-HALF_MOMENTUM_MERGES = 42
+HALF_MOMENTUM_MERGES = 42  # a run of so many merges gets half of that, as a constant momentum
 ASSUMED_MERGES = 60  # of each fragment, where the run's length is unknown
 ASSUMED_LEARNERS = 2
 _AVERAGES = ("auto", "average", "whitened_average")  # merge rules that keep the average's length
@@ -83,27 +83,37 @@ def decide(
         parameters: how many the model trains, or 0 if unknown.
         gpu_memory: the bytes of the smallest GPU.
     """
-    size = fragments_for(steps, parameters if "fragments" in names else 0, gpu_memory)
-    sync_every = size if "sync_every" in names else algorithm["sync_every"]
+    fragments = fragments_for(steps, parameters if "fragments" in names else 0, gpu_memory)
+    sync_every = fragments if "sync_every" in names else algorithm["sync_every"]
     learners = learners or ASSUMED_LEARNERS
-    outer = algorithm["outer"]
-    momentum = momentum_for(ASSUMED_MERGES if steps is None else steps / sync_every)
-    if MOMENTUM not in names and _is_below(outer.get("momentum"), 1):
-        momentum = outer["momentum"]
-    elif LR not in names and _is_below(outer.get("lr"), 1e6):  # it must not raise the gain
-        momentum = min(momentum, max(0.0, 1 - outer["lr"] / gain_for(momentum, learners)))
-    lr = gain_for(momentum, learners) * (1 - momentum)
-    found: dict[str, Any] = {
-        "fragments": size,
-        "sync_every": size,
-        LR: LR_OF_OWN_OPTIMIZER if "_target_" in outer else float(f"{lr:.3g}"),
-        MOMENTUM: round(momentum, 3),
-    }
+    merges = ASSUMED_MERGES if steps is None else steps / sync_every
+    momentum = _constant_momentum(algorithm["outer"], names, merges, learners)
+    found: dict[str, Any] = {"fragments": fragments, "sync_every": fragments}
     if steps_along_average(algorithm):
-        # a momentum that the user has set must not raise the gain above that of `auto`
+        # A momentum that the user has set must not raise the gain above that of `auto`.
         lr = 1.0 if MOMENTUM in names else min(1.0, math.sqrt(learners) * (1 - momentum))
-        found |= {LR: float(f"{lr:.3g}"), MOMENTUM: AUTO_MOMENTUM}
+        found[MOMENTUM] = AUTO_MOMENTUM
+    else:
+        is_own_optimizer = "_target_" in algorithm["outer"]
+        lr = gain_for(momentum, learners) * (1 - momentum)
+        lr = LR_OF_OWN_OPTIMIZER if is_own_optimizer else lr
+        found[MOMENTUM] = round(momentum, 3)
+    found[LR] = float(f"{lr:.3g}")
     return {name: found[name] for name in names}
+
+
+def _constant_momentum(
+    outer: Mapping[str, Any], names: Collection[str], merges: float, learners: int
+) -> float:
+    """Return the user's momentum, or else one for the run's length that suits the user's rate."""
+    has_users_momentum = MOMENTUM not in names and _is_below(outer.get("momentum"), 1)
+    if has_users_momentum:
+        return float(outer["momentum"])
+    momentum = momentum_for(merges)
+    has_users_lr = LR not in names and _is_below(outer.get("lr"), 1e6)
+    if has_users_lr:  # which must not raise the gain
+        momentum = min(momentum, max(0.0, 1 - outer["lr"] / gain_for(momentum, learners)))
+    return momentum
 
 
 def value_of(algorithm: Mapping[str, Any], name: str) -> Any:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.members import Member
@@ -49,9 +49,18 @@ DATA_MAY_REPEAT = (
 
 @dataclass(slots=True)
 class Claim:
-    """A fragment of `step` should contain more, since `learner` has held so many `tokens`.
+    """The training that one fragment of the model should come to hold.
 
-    The run has `reached` a later step if it counts on them. They cover the steps up to `covered`.
+    Say that a syncer resumes from step 100, and a learner returns with weights of step 160 that
+    hold 16,000 tokens. Once the run moves on to step 160, the claim is (100, 160, 160, 16000). If
+    the run moves on to step 200 without anybody's weights, only `reached` becomes 200.
+
+    Attributes:
+        step: the step of the fragment in the model when the claim was made.
+        reached: the step up to which the run counts the training as done.
+        covered: the step up to which `tokens` include that training.
+        tokens: the most that a learner has held in this fragment.
+        learner: the learner that held them.
     """
 
     step: int
@@ -60,6 +69,19 @@ class Claim:
     tokens: int
     learner: str = ""
 
+    @property
+    def is_counted_on(self) -> bool:
+        """Whether the run has moved past steps that the model lacks."""
+        return self.reached > self.step
+
+
+class Gap(NamedTuple):
+    """Steps that the run counts as done, and that a fragment lacks."""
+
+    first_step: int
+    last_step: int
+    tokens: int
+
 
 class Shortfalls:
     """Keeps a claim on each fragment until a merge meets it, or until no learner can."""
@@ -67,7 +89,7 @@ class Shortfalls:
     def __init__(self, run: RestartedRun) -> None:
         self.run = run
         self._claims: dict[int, Claim] = {}
-        self._lost: dict[int, tuple[int, int, int]] = {}  # first step, last step and tokens
+        self._lost: dict[int, Gap] = {}  # by fragment
         self._recovered: set[int] = set()  # fragments whose last merge was a recovery merge
         # fragments that lack a rollback, each with a start of the syncer whose weights have it
         self._sound_from: dict[int, int] = {}
@@ -82,7 +104,7 @@ class Shortfalls:
         tokens, step = self.run.lineage.contents(fragment)
         return self._claims.setdefault(fragment, Claim(step, step, step, tokens))
 
-    def _compare(self, member: Member, fragments: Iterable[int]) -> list[int]:
+    def _claim_surplus(self, member: Member, fragments: Iterable[int]) -> list[int]:
         """Claim and return the fragments of which the learner holds clearly more than the model."""
         lineage = self.run.lineage
         slack = NEAR * round_tokens(self.run, member)
@@ -105,7 +127,7 @@ class Shortfalls:
         run = self.run
         join = member.join
         if join.continues:
-            self._compare(member, range(len(member.versions)))
+            self._claim_surplus(member, range(len(member.versions)))
         elif join.run_id and run.initialized and not (join.generation or join.saved):
             ahead = join.step + join.start_step - run.progress
             tokens = round(ahead * (run.sizes.batch_of(member) or 1))
@@ -146,24 +168,26 @@ class Shortfalls:
     def left(self, member: Member) -> None:
         """Note what a learner takes with it that the run's step counts already."""
         fragments = self._recovered.union(holding.withheld_from(member))
-        self._count_on(self._compare(member, sorted(fragments)), self.run.progress, True)
+        self._count_on(
+            self._claim_surplus(member, sorted(fragments)), self.run.progress, is_held=True
+        )
 
     def asked_for_weights(self, member: Member) -> None:
         """Note what a survivor holds by now, since it has trained on while the recovery waited."""
-        for fragment in self._compare(member, holding.withheld_from(member)):
+        for fragment in self._claim_surplus(member, holding.withheld_from(member)):
             claim = self._claims[fragment]
-            if claim.reached == claim.step:  # else the steps that the run counts on are known
-                self._count_on([fragment], self.run.progress, True)
+            if not claim.is_counted_on:  # else the steps that the run counts on are known
+                self._count_on([fragment], self.run.progress, is_held=True)
 
     def jumped(self, reached: int, holder: Member | None) -> None:
         """Note that the run moves on to this step. `holder` has those steps, if a learner has."""
         run = self.run
         fragments = range(len(self.run.versions))
         if holder is not None:
-            self._count_on(self._compare(holder, fragments), reached, True)
-            self._count_on(self._claim_unrecovered(holder), reached, True)
+            self._count_on(self._claim_surplus(holder, fragments), reached, is_held=True)
+            self._count_on(self._claim_unrecovered(holder), reached, is_held=True)
         elif (run.merges or run.history.resumed) and reached - run.progress >= self._usual_steps:
-            self._count_on(fragments, reached, False)
+            self._count_on(fragments, reached, is_held=False)
 
     def _claim_unrecovered(self, holder: Member) -> list[int]:
         """Claim and return the learner's fragments that hold far fewer steps than its others.
@@ -196,6 +220,7 @@ class Shortfalls:
         return found
 
     def _count_on(self, fragments: Iterable[int], reached: int, is_held: bool) -> None:
+        """Extend the claims to the step `reached`. `is_held` says that a learner has had it."""
         for fragment in fragments:
             if reached - self.run.lineage.contents(fragment).step >= self._usual_steps:
                 claim = self._claim(fragment)
@@ -221,39 +246,58 @@ class Shortfalls:
 
         For a recovery merge, `source` are the weights that it builds on.
         """
-        run = self.run
         if source is None:
             self._recovered.discard(fragment)
         else:
             self._recovered.add(fragment)
-        if source is not None and source.version[0] == self._sound_from.get(fragment):
-            del self._sound_from[fragment]
-            if not self._sound_from:
-                run.end_problem(UNDONE, ROLLBACK_TAKEN)
-        if fragment in self._lost and source is not None:
-            step, reached, tokens = self._lost.pop(fragment)
-            tokens -= run.lineage.contents(fragment).tokens - before
-            if tokens > (NEAR + 1) * round_tokens(run):
-                self._lost[fragment] = (step, reached, tokens)
-            elif not self._lost:
-                for key in [key for key in run.notices.warned if key.startswith("lacks ")]:
-                    run.end_problem(key)
-                run.note("the steps that the model lacked are recovered")
-        for learner, held in list(self._given_up.items()):
-            if source is not None and not self._surplus(held):
-                del self._given_up[learner]
-                run.end_problem(f"given up {learner}", f"what {learner} had given up is recovered")
-        if source is not None and source.inherited > before and not self._has_later_merges:
-            self._has_later_merges = True
-            for slot in range(run.config.num_data_slots):
-                self._behind.setdefault(slot, self._saved_step)
-            for member in run.live:  # it may have begun under a start that has left no checkpoint
-                if min((start for start, _ in member.join.versions), default=0) > source.version[0]:
-                    run.note(DATA_MAY_REPEAT.format(learner=member.learner))
+            source_start, _ = source.version  # the start of the syncer that made these weights
+            self._take_rollback(fragment, source_start)
+            self._narrow_gap(fragment, self.run.lineage.contents(fragment).tokens - before)
+            self._clear_given_up()
+            if source.inherited > before and not self._has_later_merges:
+                self._outrun_data_positions(source_start)
         if self._has_later_merges:
             for learner in self._repeating:
-                run.note(DATA_REPEATS.format(learner=learner, saved=self._saved_step))
+                self.run.note(DATA_REPEATS.format(learner=learner, saved=self._saved_step))
             self._repeating.clear()
+
+    def _take_rollback(self, fragment: int, source_start: int) -> None:
+        """End the problem of a missing rollback once all fragments have weights from after it."""
+        if source_start == self._sound_from.get(fragment):
+            del self._sound_from[fragment]
+            if not self._sound_from:
+                self.run.end_problem(UNDONE, ROLLBACK_TAKEN)
+
+    def _narrow_gap(self, fragment: int, gained_tokens: int) -> None:
+        """Take recovered tokens off a fragment's gap, and end the warnings with the last gap."""
+        if fragment not in self._lost:
+            return
+        run = self.run
+        gap = self._lost.pop(fragment)
+        left = gap.tokens - gained_tokens
+        if left > (NEAR + 1) * round_tokens(run):
+            self._lost[fragment] = gap._replace(tokens=left)
+        elif not self._lost:
+            for key in [key for key in run.notices.warned if key.startswith("lacks ")]:
+                run.end_problem(key)
+            run.note("the steps that the model lacked are recovered")
+
+    def _clear_given_up(self) -> None:
+        for learner, held in list(self._given_up.items()):
+            if not self._surplus(held):
+                del self._given_up[learner]
+                text = f"what {learner} had given up is recovered"
+                self.run.end_problem(f"given up {learner}", text)
+
+    def _outrun_data_positions(self, source_start: int) -> None:
+        """Note that the weights are now newer than the checkpoint's positions in the data."""
+        run = self.run
+        self._has_later_merges = True
+        for slot in range(run.config.num_data_slots):
+            self._behind.setdefault(slot, self._saved_step)
+        for member in run.live:  # it may have begun under a start that has left no checkpoint
+            if min((start for start, _ in member.join.versions), default=0) > source_start:
+                run.note(DATA_MAY_REPEAT.format(learner=member.learner))
 
     def _missing(self, fragment: int) -> int:
         run = self.run
@@ -264,26 +308,28 @@ class Shortfalls:
     def settle(self, fragment: int, is_final: bool = False) -> None:
         """Drop the fragment's claim if it is met, and warn if no learner can meet it any more."""
         for member in self.run.live if is_final and fragment in self._claims else ():
-            self._count_on(self._compare(member, list(self._claims)), self.run.progress, True)
+            self._count_on(
+                self._claim_surplus(member, list(self._claims)), self.run.progress, is_held=True
+            )
         claim = self._claims.get(fragment)
         if claim is None:
             return
         run = self.run
         missing = self._missing(fragment)
         if missing > (NEAR + 1) * round_tokens(run, run.members.get(claim.learner)):
-            if not is_final and any(self._compare(member, [fragment]) for member in run.live):
+            if not is_final and any(self._claim_surplus(member, [fragment]) for member in run.live):
                 return
             self._name(fragment, claim, missing)
         del self._claims[fragment]
 
     def _name(self, fragment: int, claim: Claim, missing: int) -> None:
         run = self.run
-        if claim.reached == claim.step:
+        if not claim.is_counted_on:
             key = f"not taken {claim.learner} {run.arrivals.joins.get(claim.learner)}"
             run.warn_once(key, NOT_TAKEN.format(learner=claim.learner, tokens=missing))
             return
-        first, _, earlier = self._lost.get(fragment, (claim.step, 0, 0))
-        self._lost[fragment] = (first, claim.reached, max(earlier, missing))
+        first, _, earlier = self._lost.get(fragment, Gap(claim.step, 0, 0))
+        self._lost[fragment] = Gap(first, claim.reached, max(earlier, missing))
         alike = {
             p: other.step for p, other in self._claims.items() if other.reached == claim.reached
         }
@@ -301,7 +347,7 @@ class Shortfalls:
         if run.history.resumed:  # its learners train on while the first round waits for the others
             fragments |= run.lineage.as_restored()
         is_slow = any(run.lineage.contents(fragment).step < oldest for fragment in fragments)
-        return is_slow or any(claim.reached > claim.step for claim in self._claims.values())
+        return is_slow or any(claim.is_counted_on for claim in self._claims.values())
 
     def label(self) -> dict[str, Any]:
         """Return what a checkpoint says of its weights if they are not all of the run's step."""
@@ -311,7 +357,8 @@ class Shortfalls:
             self.run.lineage.contents(fragment).step for fragment in range(len(self.run.versions))
         ]
         for fragment, claim in self._claims.items():
-            steps[fragment] = claim.step if claim.reached > claim.step else steps[fragment]
+            if claim.is_counted_on:
+                steps[fragment] = claim.step
         is_mixed = max(steps) - min(steps) >= self._usual_steps
         return {"progress": min(steps), "is_mixed": is_mixed, "fragment_steps": steps}
 
@@ -329,7 +376,7 @@ class Shortfalls:
         for fragment, step, reached, amount in state.get("gaps", ()):
             if "line_tokens" not in state:  # 0.6.0 counted merges
                 amount *= run.lineage.contents(fragment).tokens // max(1, run.versions[fragment][1])
-            self._lost[fragment] = (step, reached, amount)
+            self._lost[fragment] = Gap(step, reached, amount)
         self._recovered = set(range(len(state.get("fragment_steps", ()))))
         self._saved_step = run.progress
         self._behind = dict(state.get("slots_behind", ()))

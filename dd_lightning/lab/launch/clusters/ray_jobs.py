@@ -36,7 +36,7 @@ LOST = (  # how Ray tells of a task whose node or worker is gone
     exceptions.OutOfMemoryError,
 )
 WAIT_S = 1.0
-TORCHRUN = ("-m", "torch.distributed.run")  # gives the processes of several nodes their ranks
+TORCHRUN = ("-m", "dd_lightning.lab.launch.clusters.node_ranks")  # starts the ranks of one node
 
 
 class ProcessDied(RuntimeError):

@@ -2,16 +2,19 @@
 
 import os
 import subprocess
+import sys
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
+from dd_lightning.errors import ExitCode
 from dd_lightning.lab.launch import RunProcesses, Supervisor, check_settings
 from dd_lightning.lab.launch.clusters.slurm_scripts import FATE_FILE, BatchScripts
 from dd_lightning.lab.launch.jobs.logs import failure_reason
 from dd_lightning.lab.launch.jobs.restarts import GIVE_UP, MOST_FAILED_STARTS, RESTART, Restarts
 from dd_lightning.lab.sites.runner import SiteRunner
+from dd_lightning.transport import free_pair
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit
@@ -52,6 +55,24 @@ def starts_at_a_site(settings, code, folder):
     runner._uplink, runner._start = Mock(changes={}), Mock(return_value=(code, "the cause"))
     runner._start_until_over()
     return runner._start.call_count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("script", "code"),
+    [
+        ("exit 0", ExitCode.FINISHED),
+        ("exit 2", ExitCode.WRONG_SETTING),
+        ("kill -TERM $PPID; exec sleep 60", ExitCode.MOVED),
+    ],
+    ids=["finished", "refused", "evicted"],
+)
+def test_the_ranks_of_a_ray_node_keep_their_exit_code(script, code):
+    from dd_lightning.lab.launch.clusters.ray_jobs import TORCHRUN
+
+    alone = ("--master-addr=127.0.0.1", f"--master-port={free_pair('127.0.0.1')}", "--no-python")
+    command = [sys.executable, *TORCHRUN, *alone, "sh", "-c", script]
+    assert subprocess.run(command, capture_output=True, timeout=120).returncode == code
 
 
 @pytest.mark.parametrize(
