@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import os
 import re
 import secrets
 import socket
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -211,6 +213,13 @@ def free_pair(host: str) -> int:
     Raises:
         ValueError: none was found, or `host` is not one of this machine's.
     """
+    with held_pair(host) as port:
+        return port
+
+
+@contextlib.contextmanager
+def held_pair(host: str) -> Iterator[int]:
+    """Yield a port as `free_pair` finds it, and keep others from taking the pair meanwhile."""
     family = family_of(host)
     error: OSError | None = None
     for _ in range(PAIR_TRIES):
@@ -219,7 +228,9 @@ def free_pair(host: str) -> int:
             try:
                 first.bind((host, port))
                 second.bind((host, port + 1))
-                return port
             except OSError as refused:
                 error = refused
+            else:
+                yield port
+                return
     raise SettingError(f"The syncer cannot listen on {host}: {error}. Give a host of this machine.")

@@ -123,7 +123,10 @@ def test_a_finished_run_goes_on_with_the_script_s_new_arguments(tmp_path):
 @pytest.mark.timeout(TIMEOUT_S + 10)
 def test_learners_start_while_the_launcher_still_imports(tmp_path):
     first_line = 'import os; print("has a syncer:", os.path.exists("run/syncer/ports.json"))\n'
+    first_line += 'print("is told:", os.environ["DD_SYNCER"])\n'
     (tmp_path / "train.py").write_text(first_line + SCRIPT)
     assert run(tmp_path, "train.py", "48").returncode == 0
     logs = [path.read_text() for path in tmp_path.glob("run/learners/*/learner.log")]
     assert [log.count("has a syncer: False") for log in logs] == [1, 1]
+    address = json.loads((tmp_path / "run/syncer/ports.json").read_text())["address"]
+    assert all(f"is told: {address}\n" in log for log in logs)

@@ -10,6 +10,7 @@ port numbers.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import signal
 import time
@@ -49,9 +50,11 @@ from dd_lightning.transport import (
     LEARNER,
     OPERATOR,
     SYNCER_FILE,
+    Address,
     key_file,
     new_keys,
 )
+from dd_lightning.transport.addresses import held_pair
 
 CONFIG = "config.yaml"  # of the whole run, resolved
 PROXY_CONFIG = "proxy.json"
@@ -120,6 +123,9 @@ class ProcessStarter:
         self._config = folder / CONFIG
         self._since_s = time.time()
         self._early: dict[str, Child] = {}  # learners that run before `start` has asked for them
+        self._held_ports = (
+            contextlib.ExitStack()
+        )  # those learners' address, until a syncer takes it
 
     def start(self, role: str, again: bool = False, nice: int = 0) -> Child:
         """Start the process of a role.
@@ -171,6 +177,9 @@ class ProcessStarter:
         guessed_gpus = self._gpus
         try:
             if self._may_start_early:
+                host, port = parse_listen(self._settings.launcher.listen)
+                port = port or self._held_ports.enter_context(held_pair(host))
+                self.address = str(Address(host, port))
                 for learner in self._settings.learner_ids:
                     self._early[learner] = self.start_learner(learner)
             while not self._forks.is_ready(READY_POLL_S):  # Ctrl-C ends the launcher here
@@ -184,7 +193,7 @@ class ProcessStarter:
 
     @property
     def _may_start_early(self) -> bool:
-        """Whether the learners are scripts that will soon find their syncer in the run's folder."""
+        """Whether the learners are scripts whose syncer will soon listen."""
         settings = self._settings
         is_plain = settings.experiment.syncers == 1 and not (
             settings.proxied or settings.faults.kinds
@@ -195,6 +204,7 @@ class ProcessStarter:
 
     def end_early_learners(self) -> None:
         """Kill the learners that began ahead of the syncer, unless `start` has taken them."""
+        self._held_ports.close()
         while self._early:
             self._early.popitem()[1].kill()
 
@@ -259,6 +269,7 @@ class ProcessStarter:
         if resume and settings.cut is not None and not index and not self._has_newer_checkpoint():
             command += ["--cut", settings.cut]
         environment = {"DD_LAUNCHED": "1"}  # the launcher writes the summary, with evaluations
+        self._held_ports.close()
         # SIGINT ends the run, SIGTERM only this start of the syncer
         return self._start(syncer_role(index), command, environment, ends_by=signal.SIGINT)
 
@@ -321,8 +332,7 @@ class ProcessStarter:
         if settings.cut is not None and cut.exists() and not any(own.glob("checkpoints/*.ckpt")):
             flags += ["--checkpoint", str(cut)]
         command, environment = learner_command(settings.experiment, self._config, *flags)
-        # All starts of a learner get the same words, by which copies of a script know their run.
-        address = str(folder.absolute()) if self._may_start_early else self.address
+        address = self.address
         key = key_file(folder / KEYS, LEARNER, learner)
         if settings.proxied:
             host = environment["DD_VIA"] = proxy_host(learner)
