@@ -72,14 +72,21 @@ def as_number(rate: Any) -> float | None:
 
 
 def has_finite_state(optimizer: Optimizer) -> bool:
-    """Return whether this rank's part of an optimizer's state has no NaN and no infinity."""
+    """Return whether this rank's part of an optimizer's state has no NaN and no infinite moment.
+
+    Another entry may be infinite on purpose, as a bound or a least value so far is.
+    """
     local = getattr(optimizer, "optim", None)  # of ZeroRedundancyOptimizer
     if isinstance(local, Optimizer) and not has_finite_state(local):
         return False
     states = (state for state in optimizer.state.values() if isinstance(state, dict))
-    values = (value for state in states for value in state.values())
-    tensors = (local_part(value) for value in values if isinstance(value, Tensor))
-    return all(tensor.isfinite().all() for tensor in tensors if type(tensor) is Tensor)
+    entries = (entry for state in states for entry in state.items())
+    tensors = ((name, local_part(value)) for name, value in entries if isinstance(value, Tensor))
+    return all(
+        tensor.isfinite().all() if name in BEGIN_AT_ZERO else not tensor.isnan().any()
+        for name, tensor in tensors
+        if type(tensor) is Tensor
+    )
 
 
 @torch.no_grad()
