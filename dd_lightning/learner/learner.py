@@ -544,7 +544,11 @@ class Learner(Pacing):
             loader = {"salted_at": self.first_step - self.start_step if self.own_steps else 0}
         is_new_process = self._earlier is None and not self.was_interrupted
         steps = self.own_steps, session.steps
-        earlier = Earlier(is_new_process, self.has_checkpoint, self.restored, loader, steps)
+        is_own_loop = not self.adapter.draws_batches
+        counts_alone = is_own_loop and self.bound != BY_STEPS and bool(self.schedulers)
+        earlier = Earlier(
+            is_new_process, self.has_checkpoint, self.restored, loader, steps, counts_alone
+        )
         reported = self.welcome.data_position
         session.data_position = self._data.place(session.data_position, reported, earlier)
 

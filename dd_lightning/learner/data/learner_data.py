@@ -20,6 +20,8 @@ from dd_lightning.protocol import (
     SyncerConfig,
 )
 
+FIRST_WITH_PLACE = 6  # the version of a learner's state
+
 
 class Earlier(NamedTuple):
     """What a learner has of its earlier training.
@@ -29,6 +31,8 @@ class Earlier(NamedTuple):
         restored: the learner's part of its checkpoint.
         loader: `DataPosition.state()` of that checkpoint.
         steps: its own steps in that checkpoint, and the run's step at which it goes on.
+        counts_alone: the loop steps a scheduler, and ends by a count that only it knows. Batches
+            that were skipped behind its checkpoint would shift the one against the other.
     """
 
     has_ended: bool
@@ -36,6 +40,7 @@ class Earlier(NamedTuple):
     restored: Mapping[str, Any]
     loader: Mapping[str, Any]
     steps: tuple[int, int]
+    counts_alone: bool = False
 
 
 class LearnerData:
@@ -68,9 +73,10 @@ class LearnerData:
         restored = earlier.restored
         restart = None
         if self._is_restarted:
+            stays_at_checkpoint = earlier.counts_alone and earlier.has_checkpoint
             restart = Restart(
                 saved=saved,
-                position=max(saved, reported),
+                position=saved if stays_at_checkpoint else max(saved, reported),
                 has_checkpoint=earlier.has_checkpoint,
                 has_random_states="rng" in restored,
                 is_in_todays_batches=bool(options.batch_size and restored.get("batch_size")),
@@ -79,7 +85,9 @@ class LearnerData:
                 steps=earlier.steps,
             )
         self.position.begin(position, earlier.loader, restart)
-        if self._adapter.restores_data and earlier.has_checkpoint:
+        # An older position counts the loop's calls, and so names no batch of a pass.
+        is_older = restored.get("version", FIRST_WITH_PLACE) < FIRST_WITH_PLACE
+        if is_older or (self._adapter.restores_data and earlier.has_checkpoint):
             self.position.leave_to_script()
         return position
 

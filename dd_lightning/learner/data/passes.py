@@ -6,10 +6,12 @@ and `Stream` those of the passes after a restart.
 
 from __future__ import annotations
 
+import gc
 import itertools
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from types import GeneratorType
 from typing import Any, NamedTuple
 
 import torch
@@ -17,6 +19,8 @@ import torch
 from dd_lightning.learner.checkpoints import host_rng_states, restore_rng
 from dd_lightning.learner.data import seeking
 from dd_lightning.learner.data.seeking import Mark, States
+
+MOST_WRAPPERS = 4  # iterators around a loader's, such as `enumerate`
 
 
 class Place(NamedTuple):
@@ -119,6 +123,23 @@ class Batches:
         return getattr(self._batches, name)
 
 
+def is_replayed(current: Pass) -> bool:
+    """Return whether `itertools.cycle` is taking a batch, and will repeat this pass for ever.
+
+    It has no other sign, so all objects are searched. Call it once, from within the pass.
+    """
+    sources: list[Any] = [found for found in gc.get_objects() if type(found) is itertools.cycle]
+    for _ in range(MOST_WRAPPERS):
+        inner = gc.get_referents(*sources)
+        inner += [part for parts in inner if type(parts) is tuple for part in parts]  # of `zip`
+        sources = [source for source in inner if hasattr(type(source), "__next__")]
+        # A generator that runs, such as Fabric's or tqdm's, is waiting for this very batch.
+        running = (type(source) is GeneratorType and source.gi_running for source in sources)
+        if any(running) or any(source is current.iterator() for source in sources):
+            return True
+    return False
+
+
 def as_they_come(loader: Any, sampler: Any, current: Pass) -> Iterator[Any]:
     """Return the sampler's own indices, and note the pass's number and mark.
 
@@ -165,6 +186,7 @@ class Stream:
         draws_from_script = not is_apart and not current.start.offset
         if draws_from_script:
             restore_rng(own)
+        seeking.set_epoch(loader, current.start.number)
         indices = _begun(loader, sampler, current, is_apart)
         self._apart = host_rng_states() if is_apart else None
         if not draws_from_script:
@@ -173,6 +195,7 @@ class Stream:
 
     def later(self, loader: Any, sampler: Any, current: Pass) -> Iterator[Any]:
         """Yield the indices of a pass after the resumed one."""
+        seeking.set_shuffling_epoch(loader, current.start.number)
         if self._apart is None:
             yield from _begun(loader, sampler, current, is_apart=False)
             return
@@ -189,7 +212,6 @@ class Stream:
 def _begun(loader: Any, sampler: Any, current: Pass, is_apart: bool) -> Iterator[Any]:
     """Draw the order of a pass now, and return its indices from the pass's start on."""
     number, offset = current.start
-    seeking.set_epoch(loader, number)
     current.mark = seeking.mark_of(loader, number, is_apart)
     indices = iter(sampler)
     # A lazy sampler draws its random numbers only at its first index, so one is taken now.

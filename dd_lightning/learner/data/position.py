@@ -1,7 +1,8 @@
 """A learner's position in its data, and going on from there after a restart.
 
 The position counts batches, and every pass over a loader begins at a multiple of the loader's
-length. So the one number that the syncer keeps names a pass and a batch in it.
+length. So the one number that the syncer keeps names a pass and a batch in it. If the loop shows
+that it needs whole passes, the position stays at the beginning of one, and no restart shortens it.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ class Loader:
     was_moved: bool = False  # by a restart, so the loop's own count no longer gives its place
     salted_at: int = 0  # the step that is mixed into its seeds
     counters: dict[str, int] = field(default_factory=dict)  # `counters_of` it, when it was new
+    needs_whole_passes: bool = False  # see `DataPosition._is_irregular`
 
 
 @dataclass
@@ -120,6 +122,7 @@ class DataPosition:
         self._tried: weakref.WeakSet[Any] = weakref.WeakSet()
         self._read: dict[Pass, None] = {}  # the passes that were read since the last trained batch
         self._current: Pass | None = None  # that of the last trained batch
+        self._in_training: list[Pass] = []  # it, and the passes that the loop reads beside it
         self._step_began: int | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -131,7 +134,7 @@ class DataPosition:
         self.position = position
         self.loader = Loader(**saved)
         self._earlier = restart
-        self._restart = restart
+        self._restart = None if self.loader.needs_whole_passes else restart
 
     def state(self) -> dict[str, Any]:
         """Return plain values for the learner's checkpoint."""
@@ -157,7 +160,7 @@ class DataPosition:
 
     def take(self, loader: Any, ranks: int) -> None:
         """Watch a loader, if it has a length and the script does not skip its first batches."""
-        if self._restart is not None and self._restart.has_checkpoint and has_state(loader):
+        if self._earlier is not None and self._earlier.has_checkpoint and has_state(loader):
             self.leave_to_script()
         if any(getattr(part, "skip_batches", 0) for part in parts_of(loader)):  # accelerate's
             self.leave_to_script()
@@ -298,11 +301,14 @@ class DataPosition:
     def _after_skipping(
         self, begin: watched.Begin, trained: int, current: Pass
     ) -> Iterator[Any] | None:
-        """Return the pass as the script counts it, if the script discards its first batches."""
+        """Return the pass as the script counts it, if it discards batches or keeps them all."""
         saved = current.saved
         if saved is None or self._restart is None or self._trained() != trained:
             return None
         number, offset = current.start
+        if offset and not current.read and passes.is_replayed(current):
+            current.start = Place(number, 0)
+            return _begun(begin, current)
         discarded = current.read - current.ahead
         is_at_end = offset + current.read == current.length
         enough = min(saved.offset or offset, MOST_UNTRAINED)
@@ -326,14 +332,45 @@ class DataPosition:
         if not trained and not is_open:
             trained = read
         if trained:
-            self._current = max(reversed(trained), key=lambda candidate: candidate.length)
+            current = max(reversed(trained), key=lambda candidate: candidate.length)
+            if current is not self._current and self._is_irregular(current, read):
+                self._hold_position(current)
+            self._current = current
+            self._in_training = trained
             self.has_gone_on |= any(candidate.saved is not None for candidate in read)
             self.loader.length = self._current.length
             self.loader.batch_size = self._current.batch_size
             self.loader.was_moved |= self.has_gone_on
             self.loader.counters = self.loader.counters or self._current.counters
-        # A loop that reads ahead trains on its last batches without reading another.
-        self.position = self.position + 1 if self._current is None else self._current.position
+        if self._current is None:
+            self.position += 1
+        elif not self.loader.needs_whole_passes:
+            # A loop that reads ahead trains on its last batches without reading another.
+            self.position = self._current.position
+
+    def _is_irregular(self, new: Pass, read: list[Pass]) -> bool:
+        """Return whether the way in which the loop comes to a new pass rules out a shortened one.
+
+        The loop may have read a whole pass for another purpose, such as the data's mean. It may end
+        its passes by a count of its own. Or its passes may differ in length, so that a position
+        names none of them.
+        """
+        others = (other for other in read if other is not new and other not in self._in_training)
+        if any(other.is_exhausted and other.length == new.length for other in others):
+            return True
+        if self._current is None or new in self._in_training:
+            return False
+        if new.length != self._current.length:
+            return True
+        alike = (former for former in self._in_training if former.length == new.length)
+        return not self._is_trainers and not any(former.is_exhausted for former in alike)
+
+    def _hold_position(self, new: Pass) -> None:
+        """Keep the position at the beginning of a pass, also for a restart on an empty disk."""
+        if not self.loader.needs_whole_passes:
+            length = (self._current or new).length
+            self.position = math.ceil(self.position / length) * length
+            self.loader.needs_whole_passes = True
 
     def skipped_batches(self, counts_passes: bool) -> int:
         """Return how far beyond the checkpoint's place the loop's first pass has begun.
@@ -356,7 +393,7 @@ class DataPosition:
     def stepped(self) -> None:
         """Measure how many batches an optimizer step takes."""
         current = self._current
-        if current is None:
+        if current is None or self.loader.needs_whole_passes:
             return
         began = current.start.position(current.length)
         if self._step_began is not None:

@@ -54,6 +54,16 @@ def set_epoch(loader: Any, number: int) -> None:
         part.set_epoch(number)
 
 
+def set_shuffling_epoch(loader: Any, number: int) -> None:
+    """Tell the number only to samplers that are known to do nothing but shuffle by it.
+
+    A script's own sampler may follow a curriculum, which ends with the last epoch of the loop.
+    """
+    for part in _told_parts(loader):
+        if type(part).__module__.startswith(KNOWN):
+            part.set_epoch(number)
+
+
 def is_ordered_by_epoch(loader: Any) -> bool:
     """Return whether a pass's number alone decides its order."""
     *_, innermost = parts_of(loader)

@@ -307,6 +307,108 @@ def test_looks_at_a_batch_and_validations_do_not_move_the_place(new_run):
     assert list(itertools.chain(*batches)) == list(ROWS[: 8 * SIZE])
 
 
+def by_count(loader):
+    while True:
+        batches = iter(loader)
+        for _ in range(len(loader)):
+            yield next(batches)
+
+
+def with_break(loader):
+    while True:
+        yield from itertools.islice(loader, BATCHES - 3)
+
+
+def after_a_sum(loader):
+    assert sum(batch.sum() for batch in loader) == sum(ROWS)
+    yield from cycle(loader)
+
+
+def wrapped_cycle(loader):
+    return (batch for _, batch in itertools.cycle(enumerate(batch for batch in loader)))
+
+
+@pytest.mark.parametrize("saves_at", [None, 7, 13])
+@pytest.mark.parametrize("read", [by_count, with_break, after_a_sum])
+def test_a_loop_that_needs_whole_passes_gets_them(new_run, read, saves_at):
+    new_run()
+    disk = {}
+    before = train(LOADERS["in order"], 15, disk, saves_at, read)
+    assert train(LOADERS["in order"], 15, disk, read=read) == before
+
+
+@pytest.mark.parametrize("read", [itertools.cycle, wrapped_cycle])
+def test_a_pass_that_is_repeated_for_ever_is_whole(new_run, read):
+    new_run()
+    train(LOADERS["in order"], BATCHES - 2, read=read)
+    after = train(LOADERS["in order"], BATCHES, read=read)
+    assert sorted(itertools.chain(*after)) == list(ROWS)
+
+
+def test_a_curriculum_is_told_no_epoch_beyond_the_loops_last(new_run):
+    stages = [ROWS[:8], ROWS[8:16], ROWS[16:24]]  # of two batches each
+
+    class Curriculum:
+        stage = stages[0]
+
+        def set_epoch(self, epoch):
+            self.stage = stages[epoch]
+
+        def __len__(self):
+            return len(self.stage)
+
+        def __iter__(self):
+            return iter(self.stage)
+
+    def read(loader):
+        for epoch in range(len(stages)):
+            loader.sampler.set_epoch(epoch)
+            yield from loader
+
+    new_run()
+    before = train(lambda: DataLoader(ROWS, SIZE, sampler=Curriculum()), 5, read=read)
+    after = train(lambda: DataLoader(ROWS, SIZE, sampler=Curriculum()), 4, read=read)
+    assert after[1:] == before[2:]  # the rest of the interrupted pass, and then the loop's epoch 1
+
+
+def test_an_older_checkpoint_skips_no_batch(new_run):
+    new_run()
+    disk = {}
+    before = train(LOADERS["in order"], 5, disk, saves_at=5)
+    disk["learner"]["version"] = 5  # whose position counted the calls of `step`, and not batches
+    assert train(LOADERS["in order"], 5, disk) == before
+
+
+def test_a_loop_that_counts_its_own_steps_keeps_its_rates(new_run):
+    last = 2 * BATCHES
+    disk = {}
+
+    def live(killed_at):
+        FINISHED.clear()
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), RATE)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / last)
+        learner = Learner(model, optimizer, scheduler=scheduler, syncer=ADDRESS, learner="tokyo")
+        parts = {"optimizer": optimizer, "scheduler": scheduler, "learner": learner}
+        for name, state in disk.items():
+            parts[name].load_state_dict(state)
+        with pytest.raises(Killed), learner:
+            batches = cycle(learner.prepare(LOADERS["in order"]()))
+            for step, _ in zip(range(BATCHES if disk else 0, killed_at), batches, strict=False):
+                model(torch.ones(1)).backward()
+                optimizer.step()
+                assert optimizer.param_groups[0]["lr"] == pytest.approx(RATE * (1 - step / last))
+                scheduler.step()
+                learner.step(SIZE)
+                if step + 1 == BATCHES:
+                    disk.update(copy.deepcopy({name: parts[name].state_dict() for name in parts}))
+            be_killed(learner)
+
+    new_run()
+    live(BATCHES + 6)
+    live(last)
+
+
 def test_another_batch_size_goes_on_at_the_same_sample(new_run):
     new_run()
     disk = {}
@@ -348,6 +450,15 @@ def test_an_optimizer_state_that_is_not_finite_is_not_taken_up(new_run):
     train(LOADERS["in order"], 3, disk, saves_at=3)
     assert all(state["exp_avg"].isfinite().all() for state in disk["optimizer"]["state"].values())
     assert [row for row in run.events("warning") if "not finite" in row["text"]]
+
+
+def test_an_optimizer_keeps_a_bound_that_is_infinite(new_run):
+    new_run()
+    disk = {}
+    train(LOADERS["in order"], 3, disk, saves_at=3)
+    disk["optimizer"]["state"][0]["bound"] = torch.tensor(torch.inf)
+    train(LOADERS["in order"], 3, disk, saves_at=3)
+    assert disk["optimizer"]["state"][0]["step"] == 3 + 3
 
 
 # ------------------------------------------------------------------ Lightning's Trainer
@@ -431,6 +542,35 @@ def test_a_trainer_goes_on_in_its_epoch_and_batch(new_run, data, options, every,
     after = fit("killed", DATA[data](), saver=saver, **options)
     assert before + after.seen == twin
     assert after.trainer.strategy._learner.steps == len(twin)  # its schedule ends with its data
+
+
+class FileByFile(pl.LightningDataModule):
+    def train_dataloader(self):
+        batches = (3, BATCHES, 4)[self.trainer.current_epoch]
+        return DataLoader(ROWS[: batches * SIZE], SIZE)
+
+
+def test_a_trainer_skips_no_epoch_if_epochs_differ_in_length(new_run):
+    options = {"max_epochs": 3, "reload_dataloaders_every_n_epochs": 1}
+    new_run()
+    twin = fit("twin", FileByFile(), **options).seen
+    new_run()
+    fit("killed", FileByFile(), 3 + 1, **options)
+    assert fit("killed", FileByFile(), **options).seen == twin[3:]
+
+
+def test_a_hook_that_reads_the_loader_sees_all_of_it_and_costs_no_epoch(new_run):
+    def read(trainer, _):
+        assert len(list(trainer.train_dataloader)) == BATCHES
+
+    options = {
+        "max_epochs": 2,
+        "callbacks": [pl.callbacks.LambdaCallback(on_train_epoch_start=read)],
+    }
+    new_run()
+    fit("killed", LOADERS["in order"](), BATCHES + 4, **options)
+    after = fit("killed", LOADERS["in order"](), **options).seen
+    assert [(epoch, index) for epoch, index, _ in after] == [(1, n) for n in range(BATCHES)]
 
 
 def test_a_stopped_fit_goes_on_within_its_epoch(new_run):
