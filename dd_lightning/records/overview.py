@@ -85,12 +85,7 @@ class TimeLeft:
 def overview(status: Status) -> RenderableType:
     """Return a progress bar, the losses, a short line for each learner, and present problems."""
     learners = {name: _row(learner) for name, learner in all_learners(status).items()}
-    names = sorted(learners, key=lambda name: name.zfill(9) if name.isdecimal() else name)
-    if len(names) > MOST_LEARNERS:
-        absent = [name for name in names if learners[name].get("state") not in CONNECTED]
-        absent.sort(key=lambda name: learners[name].get("silent_s") or 0.0)
-        older = set(absent[MOST_ABSENT:])
-        names.sort(key=lambda name: (name in older, learners[name].get("state") == "training"))
+    names = _in_order_shown(learners)
     lines: list[RenderableType] = [_bar(status), Text(fitted(_losses(status), ", "))]
     if metric := status.get("task_metric"):
         lines.append(Text(metric))
@@ -109,6 +104,17 @@ def overview(status: Status) -> RenderableType:
     ]
     lines += [Text(text, style="red") for text in said_once(errors)[:MOST_ERRORS]]
     return Group(*lines, *causes(status))
+
+
+def _in_order_shown(learners: Mapping[str, Any]) -> list[str]:
+    """Sort the learners by name. If not all fit, those that need attention come first."""
+    names = sorted(learners, key=lambda name: name.zfill(9) if name.isdecimal() else name)
+    if len(names) > MOST_LEARNERS:
+        absent = [name for name in names if learners[name].get("state") not in CONNECTED]
+        absent.sort(key=lambda name: learners[name].get("silent_s") or 0.0)
+        long_gone = set(absent[MOST_ABSENT:])
+        names.sort(key=lambda name: (name in long_gone, learners[name].get("state") == "training"))
+    return names
 
 
 def _column_if_filled(field: str, learners: Mapping[str, Status]) -> dict[str, str]:

@@ -61,27 +61,11 @@ def find_past(run_dir: Path, mirror: Mirror | None, needs_mirror: bool) -> Past:
     checkpoint, config = _newest_readable(run_dir / "syncer")
     mirrored = Contents()
     if mirror is not None:
-        is_needed = needs_mirror and checkpoint is None
-        try:
-            mirrored = within(LOOK_S if is_needed else GLANCE_S, mirror.contents)
-        except MirrorError as error:
-            if is_needed:
-                raise MirrorError(
-                    f"--run-dir has no checkpoint, and --mirror does not answer ({error}). Try "
-                    "again; if the mirror is lost, give --resume --from-learners."
-                ) from error
-            log.warning("the mirror does not answer (%s); starting without what it holds", error)
-    copy = mirrored.copies[0] if mirrored.copies else None
-    if mirror and started and checkpoint and mirrored.run_id not in ("", started.run_id):
-        allowed = f"the mirror of run {started.run_id}, or an empty place"
-        raise refuse("--mirror", mirror.url, allowed, f"It holds run {mirrored.run_id}.")
-    if mirror and checkpoint and is_superseded(run_dir / "syncer", mirrored):
-        raise SettingError(
-            f"the run has gone on elsewhere since it was last started in {run_dir}, {REPLACED}. "
-            f"To take it over from {mirror.url}, give an empty --run-dir, and the current --allow."
-        )
-    if mirror:
+        mirrored = _look_into(mirror, is_needed=needs_mirror and checkpoint is None)
+        if checkpoint is not None:
+            _check_same_history(run_dir, started.run_id if started else None, mirror, mirrored)
         mirror.trusted |= code_in([config, started and started.settings])
+    copy = mirrored.copies[0] if mirrored.copies else None
     # After a takeover from an older backup, the folder's numbers may be higher with fewer tokens.
     if copy and (
         checkpoint is None
@@ -93,6 +77,34 @@ def find_past(run_dir: Path, mirror: Mirror | None, needs_mirror: bool) -> Past:
         return Past(started, config, mirrored)
     is_mirror_ahead = not started and bool(mirrored.started)  # neither has a checkpoint
     return Past(started or mirrored.started, None, mirrored, is_mirror_ahead)
+
+
+def _look_into(mirror: Mirror, is_needed: bool) -> Contents:
+    """Return what the mirror holds. One that does not answer counts as empty, unless needed."""
+    try:
+        return within(LOOK_S if is_needed else GLANCE_S, mirror.contents)
+    except MirrorError as error:
+        if is_needed:
+            raise MirrorError(
+                f"--run-dir has no checkpoint, and --mirror does not answer ({error}). Try "
+                "again; if the mirror is lost, give --resume --from-learners."
+            ) from error
+        log.warning("the mirror does not answer (%s); starting without what it holds", error)
+        return Contents()
+
+
+def _check_same_history(
+    run_dir: Path, run_id: str | None, mirror: Mirror, mirrored: Contents
+) -> None:
+    """Refuse a mirror that holds another run, or a later start of this one."""
+    if run_id is not None and mirrored.run_id not in ("", run_id):
+        allowed = f"the mirror of run {run_id}, or an empty place"
+        raise refuse("--mirror", mirror.url, allowed, f"It holds run {mirrored.run_id}.")
+    if is_superseded(run_dir / "syncer", mirrored):
+        raise SettingError(
+            f"the run has gone on elsewhere since it was last started in {run_dir}, {REPLACED}. "
+            f"To take it over from {mirror.url}, give an empty --run-dir, and the current --allow."
+        )
 
 
 def _newest_readable(folder: Path) -> tuple[Path | None, dict[str, Any] | None]:

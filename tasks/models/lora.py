@@ -49,12 +49,7 @@ def with_adapters(
     excluded = {name for name in layers if name.startswith(tuple(without))}
     linear = {name for name, layer in layers.items() if isinstance(layer, nn.Linear | Conv1D)}
     linear -= excluded
-    mixers = [name for name in layers if all(hasattr(layers[name], key) for key in ("A_log", "D"))]
-    # A router that chooses its experts returns several tensors. Mamba reads the weight of dt_proj
-    # past any adapter, and its fused kernels those of x_proj and out_proj too.
-    unfit = {name for name in linear if hasattr(layers[name], "top_k")}
-    unfit |= linear & {f"{name}.dt_proj" for name in mixers}
-    fused = linear & {f"{name}.{end}" for name in mixers for end in ("x_proj", "out_proj")}
+    unfit, fused = _layers_without_adapters(layers, linear)
     spared = unfit | fused  # "all-linear" leaves these out
     names = ", ".join(sorted({name.rpartition(".")[2] for name in linear - spared}))
     with applying("lora", fields, f"values of peft's LoraConfig; as target_modules {names}"):
@@ -73,6 +68,21 @@ def with_adapters(
         if wrong := unfit.intersection(adapted.targeted_module_names):
             raise SettingError(f"{min(wrong)} cannot use an adapter")
     return adapted
+
+
+def _layers_without_adapters(
+    layers: Mapping[str, nn.Module], linear: set[str]
+) -> tuple[set[str], set[str]]:
+    """Return the linear layers that cannot use an adapter, and those that fused kernels read.
+
+    A router that chooses its experts returns several tensors. Mamba reads the weight of dt_proj
+    past any adapter, and its fused kernels those of x_proj and out_proj too.
+    """
+    mixers = [name for name in layers if all(hasattr(layers[name], key) for key in ("A_log", "D"))]
+    unfit = {name for name in linear if hasattr(layers[name], "top_k")}
+    unfit |= linear & {f"{name}.dt_proj" for name in mixers}
+    fused = linear & {f"{name}.{end}" for name in mixers for end in ("x_proj", "out_proj")}
+    return unfit, fused
 
 
 def merged(network: Any, adapter_folder: Path | None) -> Any:

@@ -51,38 +51,47 @@ def read_mixture(value: Any, setting: str) -> list[Component]:
     """
     if setting == "task.data.validation" and _has_named_sets(value):
         return [part for name in value for part in _read_named_set(name, value[name])]
-    if isinstance(value, Mapping):
-        entries = [value] if "path" in value else [{"path": p, "weight": value[p]} for p in value]
-    elif _is_list(value) and any(isinstance(entry, Mapping) for entry in value):
-        entries = [entry if isinstance(entry, Mapping) else {"path": entry} for entry in value]
-    else:
-        entries = [{"path": value}]
-    components = []
-    for entry in entries or [{}]:
-        path = entry.get("path")
-        weight = entry.get("weight", 1)
-        paths = list(path) if _is_list(path) else [path]  # type: ignore[arg-type]
-        are_paths = all(isinstance(path, str | os.PathLike) and str(path) for path in paths)
-        has_unknown_keys = set(entry) - {"path", "weight", "subset", "split", "revision"}
-        if not (paths and are_paths) or has_unknown_keys:
-            raise SettingError(
-                f"{setting} is {value!r}; allowed: a file, folder, glob, brace list or URL, a list "
-                f"of these, or a mixture as '{setting}=[{{path:a,weight:3}},{{path:b,weight:1}}]'"
-                "; or a data set as {path:OWNER/NAME,subset:...,split:...,revision:...}"
-            )
-        if not (_is_number(weight) and 0 < weight < math.inf):
-            raise SettingError(
-                f"{setting} gives {path} the weight {weight!r}; allowed: numbers > 0"
-            )
-        subset: Any = entry.get("subset")
-        as_list = [] if subset is None else [subset]
-        subsets = subset if _is_list(subset) else as_list
-        split, revision = (str(entry.get(key) or "") or None for key in ("split", "revision"))
-        components.append(
-            Component(tuple(map(str, paths)), weight, tuple(map(str, subsets)), split, revision)
-        )
+    components = [_read_component(entry, value, setting) for entry in _as_entries(value)]
     total = sum(source.weight for source in components)
     return [replace(source, weight=source.weight / total) for source in components]
+
+
+def _as_entries(value: Any) -> list[Mapping[str, Any]]:
+    """Write any form of a mixture as `[{path: ..., weight: ...}]`, without checking it."""
+    if isinstance(value, Mapping):
+        if "path" in value or not value:
+            return [value]
+        return [{"path": path, "weight": weight} for path, weight in value.items()]
+    if _is_list(value) and any(isinstance(entry, Mapping) for entry in value):
+        return [entry if isinstance(entry, Mapping) else {"path": entry} for entry in value]
+    return [{"path": value}]
+
+
+def _read_component(entry: Mapping[str, Any], mixture: Any, setting: str) -> Component:
+    """Check one entry of a mixture. Raises SettingError."""
+    paths = _as_list(entry.get("path"))
+    are_paths = all(isinstance(path, str | os.PathLike) and str(path) for path in paths)
+    has_unknown_keys = set(entry) - {"path", "weight", "subset", "split", "revision"}
+    if not (paths and are_paths) or has_unknown_keys:
+        raise SettingError(
+            f"{setting} is {mixture!r}; allowed: a file, folder, glob, brace list or URL, a list "
+            f"of these, or a mixture as '{setting}=[{{path:a,weight:3}},{{path:b,weight:1}}]'"
+            "; or a data set as {path:OWNER/NAME,subset:...,split:...,revision:...}"
+        )
+    weight = entry.get("weight", 1)
+    if not (_is_number(weight) and 0 < weight < math.inf):
+        raise SettingError(
+            f"{setting} gives {entry['path']} the weight {weight!r}; allowed: numbers > 0"
+        )
+    subsets = _as_list(entry.get("subset"))
+    split, revision = (str(entry.get(key) or "") or None for key in ("split", "revision"))
+    return Component(tuple(map(str, paths)), weight, tuple(map(str, subsets)), split, revision)
+
+
+def _as_list(value: Any) -> list[Any]:
+    if value is None:
+        return []
+    return list(value) if _is_list(value) else [value]
 
 
 def _has_named_sets(value: Any) -> bool:

@@ -76,22 +76,29 @@ def places_of(sites: Mapping[str, Site], network: WanProfile) -> Places:
     for a, b in itertools.combinations(ends, 2):
         if b not in network.regions and (link := _link(network, ends[a], ends[b])):
             links[a, b] = link
-    if nowhere := [name for name in sites if name not in regions]:
+    assumptions += _about_places(places, regions)
+    with_places = replace(
+        network, regions=(*ends,), links=links, learner_regions=(*places.values(),)
+    )
+    return Places(with_places, assumptions)
+
+
+def _about_places(places: Mapping[str, str], regions: Mapping[str, str]) -> list[str]:
+    """Say what the plan assumes of sites that have no region, or that share a place."""
+    assumptions = []
+    if nowhere := [name for name in places if name not in regions]:
         assumptions.append(
             f"There is no region for {', '.join(nowhere)}, so the plan assumes round trips of "
             f"{ASSUMED.rtt_ms:g} ms, and {ASSUMED.up_mbit_s:g} Mbit/s unless a site gives `mbit_s`."
         )
     for place in dict.fromkeys(places.values()):
-        together = [name for name in sites if places[name] == place]
+        together = [name for name in places if places[name] == place]
         if len(together) > 1:
             assumptions.append(
                 f"{', '.join(together)} count as one data centre, with fast links and free traffic "
                 "inside it. If they are apart, give each its bandwidth as `mbit_s`."
             )
-    with_places = replace(
-        network, regions=(*ends,), links=links, learner_regions=(*places.values(),)
-    )
-    return Places(with_places, assumptions)
+    return assumptions
 
 
 def _link(network: WanProfile, *ends: tuple[str | None, float | None]) -> Link | None:

@@ -18,7 +18,7 @@ from msgspec import structs
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.launch.configuration.site_gpus import Gpus
 from dd_lightning.lab.network import WanProfile
-from dd_lightning.lab.simulate.estimate import Estimate, Machine, device_memory
+from dd_lightning.lab.simulate.estimate import Estimate, LearnerEstimate, Machine, device_memory
 from dd_lightning.lab.simulate.estimate_defaults import MFU
 from dd_lightning.protocol import AUTO, SyncerConfig
 from dd_lightning.protocol.bandwidth.link_plan import full_allowance
@@ -314,14 +314,8 @@ class Planner:
         self, sites: Sequence[Candidate], region: str, codec: str | None = None
     ) -> tuple[Outcome, Run]:
         """Estimate a run of these sites with the syncer in `region`, and add up its bill."""
-        regions = tuple(site.region for site in sites)
         steps = self._steps(sites)
-        network = structs.replace(self.network, syncer_region=region, learner_regions=regions)
-        if line := next((site.mbit_s for site in sites if site.region == region), None):
-            line *= len(sites) / (len(sites) - 1)  # the site's own learner does not use its line
-            network = structs.replace(
-                network, syncer_mbit_s=min(line, network.syncer_mbit_s or line)
-            )
+        network = self._network_of(sites, region)
         smallest_gb = min(site.gpus.memory_gb for site in sites)
         config = self.config_for(len(sites), self.steps or steps, smallest_gb)
         if codec is not None:
@@ -336,14 +330,8 @@ class Planner:
         }
         days = self.budget / max(sum(per_day.values()), 1.0)
         rounds = days * DAY_S / estimate.step_s  # the run's steps, by which bytes are counted
-        home_price = next((site.egress_price for site in sites if site.region == region), None)
-        far = [(site, row) for site, row in pairs if site.region != region]
-        up = [(rounds * row.bytes_up_per_step, site.egress_price or 0.0) for site, row in far]
-        down = rounds * sum(row.bytes_down_per_step for _, row in far)
-        sent = [*up, (down, self.egress_price if home_price is None else home_price)]
+        traffic, total_bytes = self._traffic(pairs, region, rounds)
         hourly_price = self.syncer_price + sum(site.price or 0.0 for site in sites)
-        traffic = sum(num_bytes * price for num_bytes, price in sent) / 1e9
-        total_bytes = sum(num_bytes for num_bytes, _ in sent)
         until_merged = math.ceil(days * DAY_S / min(row.step_s for row in estimate.learners))
         run = run._replace(steps=self.steps or until_merged)
         stretch = estimate.steady_h / run.config.algorithm.sync_every
@@ -355,3 +343,25 @@ class Planner:
         )
         costs = (24 * days * hourly_price, traffic, total_bytes)
         return Outcome((*per_day,), region, per_day, days, *costs, stretch, thin), run
+
+    def _network_of(self, sites: Sequence[Candidate], region: str) -> WanProfile:
+        """Return the network of these sites. A syncer at one of them shares that site's line."""
+        regions = tuple(site.region for site in sites)
+        network = structs.replace(self.network, syncer_region=region, learner_regions=regions)
+        line = next((site.mbit_s for site in sites if site.region == region), None)
+        if not line:
+            return network
+        line *= len(sites) / (len(sites) - 1)  # the site's own learner does not use its line
+        return structs.replace(network, syncer_mbit_s=min(line, network.syncer_mbit_s or line))
+
+    def _traffic(
+        self, pairs: Sequence[tuple[Candidate, LearnerEstimate]], region: str, steps: float
+    ) -> tuple[float, float]:
+        """Return the price and the bytes of all that enters or leaves the syncer's region."""
+        home_price = next((site.egress_price for site, _ in pairs if site.region == region), None)
+        far = [(site, row) for site, row in pairs if site.region != region]
+        up = [(steps * row.bytes_up_per_step, site.egress_price or 0.0) for site, row in far]
+        down = steps * sum(row.bytes_down_per_step for _, row in far)
+        sent = [*up, (down, self.egress_price if home_price is None else home_price)]
+        money = sum(num_bytes * price for num_bytes, price in sent) / 1e9
+        return money, sum(num_bytes for num_bytes, _ in sent)

@@ -141,6 +141,24 @@ class SiteRunner:
             )
             return code
         goes_on = code == ExitCode.MOVED or (once and code not in FINAL)
+        self._report_end(code, reason, goes_on)
+        if reason:
+            raise (SettingError if code == ExitCode.WRONG_SETTING else OutageError)(reason)
+        if code == ExitCode.FINISHED and self.site.rank == 0:
+            if self._lost_work:  # no restart can bring it back
+                raise SettingError(f"{self._lost_work}. To train as many again, extend the run.")
+            share = merged_share(self._uplink.status, self.site.file.name)
+            kept = "" if share is None else f", and {share:.0%} of its tokens were merged"
+            self.site.say(f"has done its part{kept}. The model is on the syncer's machine")
+        return code
+
+    def _report_end(self, code: int, reason: str, goes_on: bool) -> None:
+        """Tell the syncer how the learner has ended.
+
+        Args:
+            reason: why it has failed, or "".
+            goes_on: somebody will start it again, so the report is not its last.
+        """
         state = CRASHED if reason else ""
         reported_reason = reason
         if not reason and (self.site.folder / STOP).exists():
@@ -153,15 +171,6 @@ class SiteRunner:
         except (OutageError, SettingError) as error:
             if self.site.rank == 0 or reason:  # other ranks do not hear that a run was stopped
                 self.site.say(f"its last report stays in {self.site.learner_folder}: {error}")
-        if reason:
-            raise (SettingError if code == ExitCode.WRONG_SETTING else OutageError)(reason)
-        if code == ExitCode.FINISHED and self.site.rank == 0:
-            if self._lost_work:  # no restart can bring it back
-                raise SettingError(f"{self._lost_work}. To train as many again, extend the run.")
-            share = merged_share(self._uplink.status, self.site.file.name)
-            kept = "" if share is None else f", and {share:.0%} of its tokens were merged"
-            self.site.say(f"has done its part{kept}. The model is on the syncer's machine")
-        return code
 
     @cached_property
     def _uplink(self) -> Uplink:

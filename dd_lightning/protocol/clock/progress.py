@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 from dd_lightning.protocol.clock.corrections import Corrections
 from dd_lightning.protocol.clock.follower import Follower as Follower
-from dd_lightning.protocol.clock.sizes import reached_by_most, size_of
+from dd_lightning.protocol.clock.sizes import Size, reached_by_most, size_of
 from dd_lightning.protocol.clock.speed import RunSpeed, typical_step_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
@@ -196,16 +196,9 @@ class RunProgress:
         voters = [voter for voter in self._voters(now) if not self.ends(voter)]
         if not voters:
             return
-        # First the run's speed is measured, then its step, and last the leads are kept near that.
         sizes = list(map(size_of, voters))
         paces = {voter.learner: voter.pace for voter in voters}
-        self.speed.tokens_per_s = sum(size.tokens_per_s for size in sizes)
-        self.speed.bunch = max(voter.pace.bunch for voter in voters)
-        # Negated, since a shorter step is the better one.
-        self.run.step_s = -reached_by_most(sizes, lambda size: -paces[size.learner].step_s)
-        run.sizes.measure(sizes, now)
-        self.speed.weigh_steps(voters)
-        self.speed.pauses.measure(self.speed.slack, now)
+        self._measure_speed(voters, sizes, now)
         if run.config.budget_tokens is not None and self.speed.follows(voters[0]):
             awaits_tokens = any(member.is_returning for member in voters)
             run.progress = max(self.speed.target(voters[0]), run.progress if awaits_tokens else 0)
@@ -213,18 +206,34 @@ class RunProgress:
         reached = int(reached_by_most(sizes, lambda size: paces[size.learner].lead or 0))
         if not self.speed.follows(voters[0]):  # a straggler's last steps do not lengthen the run
             reached = min(reached, max(member.pace.position for member in run.members.values()))
-        if reached > run.progress and not run.sizes.are_all_present:
-            trained = self.speed.tokens_per_s * run.step_s / self.speed.worth
-            forgone = max(0.0, run.sizes.step_tokens - trained)
-            run.tokens.forgone += (reached - run.progress) * forgone
-        if reached > run.progress and self.speed.counts_steps(voters[0]):
-            self.speed.count_missed(reached - run.progress)
-        run.progress = max(run.progress, reached)
+        if reached > run.progress:
+            self._count_what_is_missed(reached - run.progress, voters[0])
+            run.progress = reached
         # A learner that comes to set the pace later must go on from about where the run is.
         for member in stepped:
             least = run.progress - self.speed.tolerance(member)
             most = run.progress + self.speed.tolerance(member) + self.speed.bunch
             member.pace.lead = min(max(member.pace.lead or 0, least), most)
+
+    def _measure_speed(self, voters: Sequence[Member], sizes: list[Size], now: float) -> None:
+        """Derive the run's step time and token rate from the learners that set its pace."""
+        step_s = {voter.learner: voter.pace.step_s for voter in voters}
+        self.speed.tokens_per_s = sum(size.tokens_per_s for size in sizes)
+        self.speed.bunch = max(voter.pace.bunch for voter in voters)
+        # Negated, since a shorter step is the better one.
+        self.run.step_s = -reached_by_most(sizes, lambda size: -step_s[size.learner])
+        self.run.sizes.measure(sizes, now)
+        self.speed.weigh_steps(voters)
+        self.speed.pauses.measure(self.speed.slack, now)
+
+    def _count_what_is_missed(self, steps: int, voter: Member) -> None:
+        """Count the training that absent learners have not done in the run's latest steps."""
+        run = self.run
+        if not run.sizes.are_all_present:
+            trained = self.speed.tokens_per_s * run.step_s / self.speed.worth
+            run.tokens.forgone += steps * max(0.0, run.sizes.step_tokens - trained)
+        if self.speed.counts_steps(voter):
+            self.speed.count_missed(steps)
 
     # ------------------------------------------------------------------ rollbacks
 

@@ -59,13 +59,7 @@ class Intake:
                 return  # a repeat: once per learner
             self.rounds.accept(round_, member, held, now)
         elif header.round >= book.next_round and header.final:
-            # A finished learner's last work waits for a round. A difference is of no use if its
-            # base will be forgotten by then, so the learner is asked for its values instead.
-            is_kept = self.rounds.kept.will_keep(fragment, header.base)
-            if is_kept or header.bits or header.payload.kind != "delta":
-                run.book.final_inbox.setdefault(fragment, {})[member.learner] = held
-            elif fragment in member.finals:
-                member.finals[fragment].needs_values = True
+            self._hold_last_work(member, held, header)
         elif header.round >= book.next_round and header.unasked:
             run.book.early.setdefault(header.round, {})[member.learner] = held
             if round_ is not None:  # it is past that round's step and answers no pull of it
@@ -75,6 +69,21 @@ class Intake:
             merging = book.merging.get(header.key)
             if merging is None or not merging.holds(member.learner, member.generation):
                 self._came_late(member, held)
+
+    def _hold_last_work(
+        self, member: Member, held: Contribution, header: ContributionHeader
+    ) -> None:
+        """Let a finished learner's last work wait for a round.
+
+        A difference is of no use if its base will be forgotten by then, so the learner is asked for
+        its values instead.
+        """
+        fragment = header.fragment
+        is_kept = self.rounds.kept.will_keep(fragment, header.base)
+        if is_kept or header.bits or header.payload.kind != "delta":
+            self.run.book.final_inbox.setdefault(fragment, {})[member.learner] = held
+        elif fragment in member.finals:
+            member.finals[fragment].needs_values = True
 
     def contributed(self, member: Member, message: Contributed) -> None:
         """The member has sent a contribution before this word, on the same connection: if it is not

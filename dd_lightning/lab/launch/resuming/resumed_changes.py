@@ -34,19 +34,9 @@ RECORDED = ("task", "trainer", "algorithm", "launcher.sites", *ENDS)
 
 def completed(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Return the changes with those that follow from them. Raises SettingError."""
-    sites = sites_of(stored)
-    following = {}
     changes = {key: value for key, value in changes.items() if not is_lost_on_script(key, stored)}
     new = {key: value for key, value in changes.items() if value != value_at(stored, key)}
-    for key, value in new.items():
-        site, plain_key = of_site(key, sites)
-        if key.startswith("launcher.sites.") and not site:
-            allowed = f"a setting of one of the run's sites ({', '.join(sites) or 'it has none'})"
-            raise refuse(key, value, allowed, "`dd-lightning add-site` adds one.")
-        if plain_key == f"{OPTIMIZER}.lr":
-            site_values = sites[site].applied_to(stored) if site else stored
-            if has_one_rate(site_values):
-                following[f"{key.removesuffix('lr')}muon_lr"] = value
+    following = _following_rates(stored, new)
     for key in ("algorithm.merge", "algorithm.weights"):
         if new.get(key) == AUTO:
             raise refuse(key, AUTO, "a rule's name, since only a new run chooses one")
@@ -58,6 +48,22 @@ def completed(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str
             if value_at(stored, key) == stored["launcher"].get("queue_s"):
                 following[key] = new["launcher.queue_s"]
     return following | dict(changes)
+
+
+def _following_rates(stored: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
+    """Return each `muon_lr` that was equal to a changed `lr`. Refuses unknown sites."""
+    sites = sites_of(stored)
+    following = {}
+    for key, value in new.items():
+        site, plain_key = of_site(key, sites)
+        if key.startswith("launcher.sites.") and not site:
+            allowed = f"a setting of one of the run's sites ({', '.join(sites) or 'it has none'})"
+            raise refuse(key, value, allowed, "`dd-lightning add-site` adds one.")
+        if plain_key == f"{OPTIMIZER}.lr":
+            site_values = sites[site].applied_to(stored) if site else stored
+            if has_one_rate(site_values):
+                following[f"{key.removesuffix('lr')}muon_lr"] = value
+    return following
 
 
 def _derived(stored: Mapping[str, Any]) -> list[str]:
