@@ -698,10 +698,23 @@ class Learner(Pacing):
             The closure that the step is to use.
         """
         self._joined.copies.settle()
-        if self._has_batches_to_count:
-            self._has_batches_to_count = False
-            self.skip_batches(self.data_position.skipped_batches(self.bound == BY_STEPS))
+        self._count_skipped_batches()
+        self._has_batches_to_count = False
         return self._watch.before_step(closure)
+
+    def read_position(self) -> int:
+        """Return the position in the schedule, which is settled from the first forward pass on."""
+        if self.data_report.inputs:
+            self._count_skipped_batches()
+        return super().read_position()
+
+    def _count_skipped_batches(self) -> None:
+        """Move the position by what a restart has skipped, once the loop trains on a batch."""
+        if not self._has_batches_to_count:
+            return
+        batches = self.data_position.skipped_batches(self.bound == BY_STEPS)
+        self._has_batches_to_count = not batches  # a forward pass may come before the first batch
+        self.skip_batches(batches)
 
     @torch.compiler.disable
     def boundary(self) -> None:

@@ -360,6 +360,7 @@ class FabricStrategy:
                     learner.pause()
         elif self._batch is None and self._trains:
             self._start()
+            self.learner._count_skipped_batches()
             self._batch = batch_of(*inputs)
         return convert_input(inputs)
 
