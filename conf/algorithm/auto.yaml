@@ -15,5 +15,5 @@ apply: auto  # `auto` overwrites, but rebases if more than H / 5 steps would be 
 # and then fewer rounds.
 codec: auto
 peer_state: auto  # `auto` takes the state unless its transfer would last more than H steps.
-# `auto` takes a learning rate of 1, and a momentum of up to 1 - 1/√learners.
+# `auto` takes a learning rate of 1, and a momentum that grows with the number of learners.
 outer: {lr: auto, momentum: auto}

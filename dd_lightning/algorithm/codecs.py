@@ -159,15 +159,30 @@ def works_in_pieces(codec: Codec) -> bool:
     return False
 
 
-def codec_of_downloads(codec: Codec) -> Codec:
+def codec_of_uploads(codec: Codec, keeps_length: bool) -> Codec:
+    """Return what encodes a learner's uploads, under the run's own codec.
+
+    Only those in 2 bits get the scale of `few_bits.FULL_LENGTH`. In 1 bit it adds too much noise.
+    """
+    return _LongInt2Codec() if keeps_length and type(codec) is Int2Codec else codec
+
+
+def codec_of_downloads(codec: Codec, keeps_length: bool = False) -> Codec:
     """Return what encodes the changes of the global weights, under a codec that `makes_up`.
 
     A change is written while the outer step makes it, piece by piece, so only `open` can do that.
+
+    Args:
+        keeps_length: whether a change in 2 bits or 1 bit gets the scale of `few_bits.FULL_LENGTH`.
     """
     built_in = [base for base in type(codec).__mro__ if base.__module__ == __name__]
     if works_in_pieces(codec) or not built_in or not hasattr(built_in[0], "name"):
-        return codec
-    return built_in[0]()
+        found = codec
+    else:
+        found = built_in[0]()
+    if keeps_length and type(found) in _LENGTHENING:
+        return _LENGTHENING[type(found)]()
+    return found
 
 
 @also_with_dtype_names(dtype_from_name)
@@ -259,6 +274,7 @@ class _WholeNumbers(_Deltas):
 
     makes_up: ClassVar[bool] = True
     BITS: ClassVar[int]
+    LENGTHENS: ClassVar[bool] = False  # whether it has the scale of `few_bits.FULL_LENGTH`
 
     def num_bytes(self, shape: Sequence[int], dtype: torch.dtype) -> int:
         numel = math.prod(shape)
@@ -266,7 +282,8 @@ class _WholeNumbers(_Deltas):
 
     def open(self, buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Opened:
         raw = _checked(buffer, self.num_bytes(shape, dtype), shape, dtype)
-        return _Rows(self.BITS, raw if raw.flags.writeable else raw.copy(), shape, dtype)
+        raw = raw if raw.flags.writeable else raw.copy()
+        return _Rows(self.BITS, raw, shape, dtype, self.LENGTHENS)
 
 
 class Int8Codec(_WholeNumbers):
@@ -298,13 +315,34 @@ class Int1Codec(Int2Codec):
     BITS = 1
 
 
+class _LongInt2Codec(Int2Codec):
+    """Does not shorten what it encodes. Only the scales differ, so any release decodes it."""
+
+    LENGTHENS = True
+
+
+class _LongInt1Codec(Int1Codec):
+    """The same for `int1`."""
+
+    LENGTHENS = True
+
+
+_LENGTHENING: dict[type, type[Codec]] = {Int2Codec: _LongInt2Codec, Int1Codec: _LongInt1Codec}
+
+
 class _Rows(Opened):
     """The grids and codes of one tensor, in their bytes."""
 
     def __init__(
-        self, bits: int, raw: np.ndarray, shape: Sequence[int], dtype: torch.dtype
+        self,
+        bits: int,
+        raw: np.ndarray,
+        shape: Sequence[int],
+        dtype: torch.dtype,
+        lengthens: bool = False,
     ) -> None:
         super().__init__(shape, dtype)
+        self._lengthens = lengthens
         end = 4 * math.ceil(self.shape.numel() / ROW)
         self._bits, self._grids, self._codes = bits, raw[:end].view(np.uint32), raw[end:]
 
@@ -324,11 +362,12 @@ class _Rows(Opened):
     def writer(self, source: Source, left_out: Tensor | None = None) -> Callable[[int], None]:
         self._codes[-3:] = 0  # they may lie behind the last code
         terms, kept = _terms_of(source), None if left_out is None else _bits_of(left_out)
+        mode = self._bits + few_bits.FULL_LENGTH if self._lengthens else self._bits
 
         def write(index: int) -> None:
             left = _unused() if kept is None else kept[index * PIECE :]
             for kernels, rows in self._rows(index, *terms(index), left):
-                kernels.round_rows(self._bits, *rows)
+                kernels.round_rows(mode, *rows)
 
         return write
 

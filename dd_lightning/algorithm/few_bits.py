@@ -5,6 +5,10 @@ levels are therefore symmetric about zero, and scaled by the row's mean magnitud
 
     number ≈ scale · (2 · code − top),  where top = 2^bits − 1
 
+That scale has the least error, but it shortens the row: along its own direction, 2 bits keep
+88 % of normal numbers, and 1 bit 64 %. With `FULL_LENGTH` the codes stay, and the scale becomes
+‖row‖² / ⟨row, levels⟩, which keeps all of it.
+
 Each row stores one float32 scale. Its lowest byte is zero, so that this product is exact. If a
 row takes w bytes, code i lies in byte i mod w, and the earlier codes take the lower bits.
 
@@ -34,6 +38,10 @@ from dd_lightning.algorithm.rounding import (
 UNITS = float32(2**20)  # a row's greatest magnitude counts as so many in the sum
 TWO_BIT_SCALE = float32(0.624)  # times the mean magnitude: the least error for normal numbers
 MAGNITUDE_BITS = int32(0x7FFFFFFF)
+FULL_LENGTH = 16  # add it to the `bits` of `round_rows`
+# A row with a few large numbers needs a far greater scale. Its error would then be longer than the
+# row itself, and error feedback would diverge.
+MOST_LENGTHENING = float32(2)
 
 
 @np.errstate(all="ignore")
@@ -41,19 +49,27 @@ def round_rows(
     bits: int, grids: ndarray, codes: ndarray, a: ndarray, b: ndarray, c: ndarray, left: ndarray
 ) -> None:
     """Quantize a − b + c into `grids` and `codes`, and write the error into `left`."""
+    keeps_length, bits = divmod(bits, FULL_LENGTH)
     numbers = widened(a) - widened(b) + widened(c)
     greatest = np.abs(numbers).max(1, keepdims=True)
     broken = ~(greatest[:, 0] <= MOST_SCALE)
     numbers[broken] = greatest[broken] = 0
     per_unit = UNITS / np.maximum(greatest, LEAST_SCALE)
-    units = (np.abs(numbers) * per_unit).astype(int32).sum(1, keepdims=True)
-    mean = units.astype(float32) / float32(numbers.shape[1]) / per_unit
+    units = (np.abs(numbers) * per_unit).astype(np.int64)
+    mean = units.sum(1, keepdims=True).astype(float32) / float32(numbers.shape[1]) / per_unit
     grid = (mean if bits == 1 else mean * TWO_BIT_SCALE).view(uint32) & SCALE_BITS
     scale = grid.view(float32)
     whole = (numbers > 0).astype(uint8)
     if bits == 2:
         whole += (numbers >= -2 * scale).astype(uint8) + (numbers > 2 * scale)
-    error = numbers - (2 * whole - float32(2**bits - 1)).astype(float32) * scale
+    levels = (2 * whole - float32(2**bits - 1)).astype(float32)
+    if keeps_length:
+        square = (units * units).sum(1, keepdims=True)
+        along = (units * np.abs(levels).astype(np.int64)).sum(1, keepdims=True)
+        exact = (square / np.maximum(along, 1)).astype(float32) / per_unit
+        grid = np.minimum(exact, MOST_LENGTHENING * scale).view(uint32) & SCALE_BITS
+        scale = grid.view(float32)
+    error = numbers - levels * scale
     left[:] = (error.view(uint32) + HALF_UP) >> 16
     grids[:] = np.where(broken, NOT_FINITE, grid[:, 0])
     whole[broken] = 0
@@ -89,6 +105,7 @@ def _compiled() -> Rounding:
 def _round_loop(
     bits: int, grids: ndarray, codes: ndarray, a: ndarray, b: ndarray, c: ndarray, left: ndarray
 ) -> None:
+    keeps_length, bits = divmod(bits, FULL_LENGTH)
     top = float32((1 << bits) - 1)
     numbers = np.empty(ROW, float32)
     whole = np.empty(ROW, uint8)
@@ -120,9 +137,20 @@ def _round_loop(
         grid = uint32(
             float32(mean if bits == 1 else mean * TWO_BIT_SCALE).view(uint32) & SCALE_BITS
         )
-        grids[row] = grid
         scale = grid.view(float32)
         edge = scale + scale if bits == 2 else float32(np.inf)
+        if keeps_length:
+            square = np.int64(0)
+            along = int32(0)
+            for i in range(ROW):
+                size = int32(abs(numbers[i]) * per_unit)
+                square += np.int64(size) * np.int64(size)
+                along = int32(along + (int32(3 * size) if abs(numbers[i]) > edge else size))
+            exact = float32(square / (along if along else 1)) / per_unit
+            longer = float32(min(exact, MOST_LENGTHENING * scale))
+            grid = uint32(longer.view(uint32) & SCALE_BITS)
+            scale = grid.view(float32)
+        grids[row] = grid
         for i in range(ROW):
             level = float32(3) if abs(numbers[i]) > edge else float32(1)
             level = level if numbers[i] > float32(0) else -level

@@ -21,7 +21,7 @@ from torch import Tensor
 from dd_lightning.algorithm.checks import check_number
 from dd_lightning.algorithm.merge_context import MergeContext, asks_for_context
 from dd_lightning.algorithm.rows import merge_rows
-from dd_lightning.algorithm.structure import matrix_shape
+from dd_lightning.algorithm.structure import ShapeRule, fused_matrix_shape
 from dd_lightning.algorithm.sums import (
     Scaled,
     Source,
@@ -234,6 +234,7 @@ class Gradients:
 
     Args:
         is_embedding: whether it is an embedding or a head, which a rule's `__call__` does not get.
+        shape_rule: says which matrices the tensor holds.
     """
 
     name: str
@@ -241,6 +242,7 @@ class Gradients:
     directions: Directions
     is_embedding: bool = False
     threads: int = 1
+    shape_rule: ShapeRule = fused_matrix_shape
 
     @property
     def shape(self) -> torch.Size:
@@ -484,6 +486,7 @@ def merge_fragment(
     compared: Mapping[str, Tensor] | None = None,
     threads: int = 1,
     context: MergeContext | None = None,
+    shape_rule: ShapeRule = fused_matrix_shape,
 ) -> MergedFragment:
     """Merge the contributions of a round, tensor by tensor in name order.
 
@@ -495,6 +498,7 @@ def merge_fragment(
             `MergeRule` says how to be asked always.
         compared: `products` of the contributions by name, where they are known.
         context: of all contributions, for a rule that asks for it.
+        shape_rule: says which matrices a tensor holds, for the rules that whiten.
 
     Raises:
         ValueError: contributions name different tensors, or as `weighted_average`.
@@ -518,7 +522,8 @@ def merge_fragment(
             directions = Directions.of(sources, weights, matrix, threads)
         else:
             directions = Directions._from(matrix, weights)
-        tensors[name] = Gradients(name, sources, directions, name in embeddings, threads)
+        is_embedding = name in embeddings
+        tensors[name] = Gradients(name, sources, directions, is_embedding, threads, shape_rule)
 
     if len(contributions) == 1 and not merges_all:
         updates = {name: gradients.average() for name, gradients in tensors.items()}
@@ -580,7 +585,7 @@ def _compute_matrices(
     shape [matrices, rows, columns]."""
     stacks: dict[str, Tensor] = {}
     for name, update in updates.items():
-        shape = matrix_shape(name, update.of.shape)
+        shape = update.of.shape_rule(name, update.of.shape)
         if shape and not update.of.is_embedding and update.of.shape.numel() >= min_numel:
             tensor = computed(update.source, threads)
             update.source = Whole(tensor)

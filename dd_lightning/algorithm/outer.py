@@ -22,21 +22,30 @@ if TYPE_CHECKING:  # else imported where it is used: settings are checked before
 DEFAULT_OUTER: dict[str, Any] = {"lr": 0.7, "momentum": 0.9}
 AUTO_MOMENTUM = "auto"  # `auto_momentum` gives each merge its own
 HALF_MOMENTUM_MERGES = 3  # Nesterov's own schedule is t / (t + 3)
+WHITENED_POWER = 0.75  # of the number of learners: the greatest gain of whitened merges
+MERGES_FOR_A_GAIN = 10  # a gain above √M needs so many times as many merges
 
 
-def auto_momentum(weights: Sequence[float], merges: int) -> float:
+def auto_momentum(weights: Sequence[float], merges: int, whitened: bool = False) -> float:
     """Return the momentum for a step of rate 1 along the average of these contributions.
 
     The average of M learners has 1 / √M of their noise, so the run can go √M times as far as one
     learner: the momentum is 1 - 1 / √M. Unequal weights count as fewer learners. A fragment's first
     merges get less, because their updates are long and soon outdated.
 
+    A whitened average pays for a gain of up to M^¾, but not in a short run. The gain is also the
+    number of merges that the momentum remembers, so it grows with a tenth of the merges so far.
+
     Args:
         weights: of the merged contributions.
         merges: how often the fragment has been merged, with this time.
+        whitened: whether the average of these contributions is whitened.
     """
     learners = sum(weights) ** 2 / sum(weight * weight for weight in weights)
-    return max(0.0, min(1 - 1 / math.sqrt(learners), merges / (merges + HALF_MOMENTUM_MERGES)))
+    gain = math.sqrt(learners)
+    if whitened:
+        gain = max(gain, min(learners**WHITENED_POWER, merges / MERGES_FOR_A_GAIN))
+    return max(0.0, min(1 - 1 / gain, merges / (merges + HALF_MOMENTUM_MERGES)))
 
 
 def build_outer_optimizer(

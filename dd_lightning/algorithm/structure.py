@@ -8,7 +8,7 @@ moves by itself.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from torch import nn
 
@@ -16,6 +16,8 @@ from dd_lightning.algorithm.fragments import canonical_name, embedding_names, sp
 
 _LISTS = (nn.ModuleList, nn.Sequential)
 _LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
+
+ShapeRule = Callable[[str, Sequence[int]], tuple[int, int, int] | None]
 
 
 def blocks_of(network: nn.Module) -> list[nn.Module]:
@@ -43,6 +45,17 @@ def matrix_shape(name: str, shape: Sequence[int]) -> tuple[int, int, int] | None
     if len(shape) == 3 and "experts" in name:
         return shape[0], shape[1], shape[2]
     return (1, shape[0], math.prod(shape[1:])) if len(shape) in (2, 4) else None
+
+
+def fused_matrix_shape(name: str, shape: Sequence[int]) -> tuple[int, int, int] | None:
+    """As `matrix_shape`, but the gate and up projections in torchtitan's `w13` are matrices too.
+
+    That weight has the shape [2, rows, columns], or [experts, 2, rows, columns].
+    """
+    is_fused = any(part.startswith("w13") for part in name.split("."))
+    if is_fused and len(shape) > 2 and "bias" not in name:
+        return math.prod(shape[:-2]), shape[-2], shape[-1]
+    return matrix_shape(name, shape)
 
 
 def hidden_matrices(network: nn.Module) -> list[nn.Parameter]:

@@ -337,7 +337,11 @@ class Comm(ABC):
             tensors += message.buffers  # the last of a name counts
             check_codec(config.algorithm.codec)
             self._codec = PayloadCodec(
-                tensors, message.fragments, config.algorithm.codec, self._threads
+                tensors,
+                message.fragments,
+                config.algorithm.codec,
+                self._threads,
+                config.algorithm.keeps_length,
             )
             self._backoff_s = BACKOFF_S[0]
         elif isinstance(message, Fragment):

@@ -12,6 +12,7 @@ from dd_lightning.protocol.accounts import Account
 from dd_lightning.protocol.clock.progress import RunProgress
 from dd_lightning.protocol.config import FIXED
 from dd_lightning.protocol.data.slots import DataSlots
+from dd_lightning.protocol.defaults.older_learners import told_to
 from dd_lightning.protocol.delivery.first_upload import FirstUpload
 from dd_lightning.protocol.layout import Layout, build_layout
 from dd_lightning.protocol.members import FINISHING, GONE, LOST, FragmentOffers, Member
@@ -497,7 +498,7 @@ class Admission:
             generation=member.generation,
             epoch=run.epoch,
             run_id=run.run_id,
-            config=run.config.to_dict(),
+            config=told_to(member.join.release, run.config.to_dict()),
             fragments=run.layout.fragments,
             averaged=tuple(sorted(run.layout.averaged)),
             frozen=run.layout.frozen,

@@ -143,7 +143,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     clock: str = "run"  # what schedules and the end follow: the run's progress | own steps
     # whether a joiner takes a peer's optimizer state: always | never | auto (where that is quick)
     peer_state: str = "always"
-    auto_version: int = 2  # of what `auto` means for merge, outer and apply; 1: as until 0.5.0
+    auto_version: int = 3  # of our own rules for a merge; 1: as until 0.5.0, 2: as until 0.8.0
 
     def __post_init__(self) -> None:
         for spec in (self.merge, self.codec, self.fragmentation):
@@ -165,7 +165,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             ("peer_state", PEER_STATE),
             ("on_lost_quorum", LOST_QUORUM),
             ("weights", WEIGHTS),
-            ("auto_version", (1, 2)),
+            ("auto_version", (1, 2, 3)),
         ):
             if getattr(self, name) not in allowed:
                 _fail(f"algorithm.{name}", getattr(self, name), " | ".join(map(str, allowed)))
@@ -210,6 +210,11 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         """Whether schedules follow the run's progress. Learners that wait for each other
         (`wait: overlap`) keep in step by that, and skip nothing."""
         return self.clock == "run" and self.wait == "never"
+
+    @property
+    def keeps_length(self) -> bool:
+        """Whether 2 bits and 1 bit get the scale that keeps an update's length."""
+        return self.auto_version >= 3
 
     @property
     def grace_cap_steps(self) -> float:

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from dd_lightning.protocol.actions import RelayState
 from dd_lightning.protocol.bandwidth.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.config import AUTO
+from dd_lightning.protocol.defaults.older_learners import is_old
 from dd_lightning.protocol.layout import SMALL_MODEL
 from dd_lightning.protocol.learner_link import LearnerLink, LinkPlugin
 from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Member, median_step
@@ -51,7 +52,6 @@ from dd_lightning.protocol.run_state import SyncerPlugin
 
 CHUNK_BYTES = 1 << 20  # a contribution waits for one chunk at most, so it is small
 LARGE_CHUNK_BYTES = 8 << 20  # on good links: the transport spreads it over all eight connections
-OLD_RELEASES = ("0.7.", "0.8.")  # which take only small chunks
 LEAST_LARGE_WINDOW = 4
 CHUNK_PARTS = 256  # of one chunk; bounds the header
 WINDOW = 8  # chunks that a donor may be ahead of the acknowledgements
@@ -498,9 +498,9 @@ class Donations(SyncerPlugin):
         run = self.run
         links = run.links
         releases = (donor.join.release, receiver.join.release)
-        is_old = any(not release or release.startswith(OLD_RELEASES) for release in releases)
+        takes_small_chunks = any(map(is_old, releases))
         is_thin = links.is_thin(links.of(donor).up) or links.is_thin(links.of(receiver).down)
-        if is_old or is_thin or run.config.stands_for:
+        if takes_small_chunks or is_thin or run.config.stands_for:
             return CHUNK_BYTES
         return min(max(1, 4 * max(run.elements) // CHUNK_BYTES) * CHUNK_BYTES, LARGE_CHUNK_BYTES)
 

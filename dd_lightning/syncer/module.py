@@ -36,7 +36,7 @@ from dd_lightning.algorithm import (
     step_in_pieces,
     weighted_average,
 )
-from dd_lightning.algorithm.merge import length_gain, spectral_vectors
+from dd_lightning.algorithm.merge import WhitenedAverage, length_gain, spectral_vectors
 from dd_lightning.algorithm.outer import auto_momentum
 from dd_lightning.algorithm.sums import Scaled
 from dd_lightning.compatibility.deprecated import also_from_layout
@@ -56,6 +56,7 @@ from dd_lightning.protocol import (
     WriteCheckpoint,
 )
 from dd_lightning.protocol.defaults.merge_choice import rule_of
+from dd_lightning.protocol.defaults.merge_cost import shape_rule_of
 from dd_lightning.protocol.layout import fragments_of
 from dd_lightning.protocol.recovery.lineage import MOST_LAG
 from dd_lightning.protocol.safeguards.guard import Guard
@@ -180,13 +181,17 @@ class Merger:
         self._algorithm = algorithm
         self._is_auto = algorithm.merge == AUTO
         self._never_waits = algorithm.wait == "never"
-        self._keeps_length = algorithm.shares_clock and algorithm.weights != "uniform"
+        self._is_since_version_3 = algorithm.auto_version >= 3
+        weighs_steps = algorithm.shares_clock and algorithm.weights != "uniform"
+        self._makes_up_for_slow = weighs_steps and not self._is_since_version_3
         self._steps_in_pieces = "_target_" not in algorithm.outer
         self._threads = threads
         self._is_one_of_several = part[1] > 1
         self._heard = deque() if heard is None else heard
         layout = theta.layout
-        self._codec = PayloadCodec(layout.tensors, layout.fragments, algorithm.codec)
+        self._codec = PayloadCodec(
+            layout.tensors, layout.fragments, algorithm.codec, keeps_length=algorithm.keeps_length
+        )
         self._codec.warm_up()
         self.published = dict(sorted((published or {}).items()))
         own = fragments_of(part, len(versions))
@@ -258,7 +263,9 @@ class Merger:
             gradients, agreement, cosine, outer_norm = merged
             if self._algorithm.outer.get("momentum") == AUTO:
                 weights = [one.contribution.weight for one in weighty]
-                optimizer.param_groups[0]["momentum"] = auto_momentum(weights, job.version[1])
+                whitened = self._is_since_version_3 and isinstance(self._rule, WhitenedAverage)
+                momentum = auto_momentum(weights, job.version[1], whitened)
+                optimizer.param_groups[0]["momentum"] = momentum
         outer_step = measure_step(optimizer, parameters, gradients)
         steps = self._step(optimizer, parameters, gradients)
         if weighty:
@@ -371,10 +378,11 @@ class Merger:
             compared=compared,
             threads=self._threads,
             context=context,
+            shape_rule=shape_rule_of(self._algorithm),
         )
         held = [one.contribution for one in candidates]
         steps, weights = [one.header.steps for one in held], [one.weight for one in held]
-        if self._keeps_length:
+        if self._makes_up_for_slow:
             gain *= length_gain(steps, weights)
         if gain != 1:
             longer = {name: Scaled(one, gain) for name, one in merged.gradients.items()}

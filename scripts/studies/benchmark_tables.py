@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -157,5 +158,8 @@ def write_into(page: Path, tables: str, name: str = "benchmark") -> None:
     """Replace what stands between the two marks of that name on a page."""
     begin = f"<!-- results of {name} -->"
     end = f"<!-- end of {name} -->"
+    if begin not in page.read_text():
+        print(f"{page} has no mark {begin}, so that table is not written.", file=sys.stderr)
+        return
     before, rest = page.read_text().split(begin)
     page.write_text(f"{before}{begin}\n{tables}{end}{rest.split(end)[1]}")

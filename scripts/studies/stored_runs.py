@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import math
 import sys
+import tempfile
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
+
+from dd_lightning.version import __version__
 
 Overrides = Mapping[str, object]
 
@@ -20,11 +23,11 @@ def command_of(overrides: Overrides) -> str:
     return " ".join(f"{key}={value}" for key, value in sorted(overrides.items()))
 
 
-def summary_of(command: str) -> dict[str, Any]:
+def summary_of(command: str, folder: str | None = None) -> dict[str, Any]:
     """Make the run with these arguments, and return its `summary.json`."""
     from dd_lightning.lab.api import compose, simulate
 
-    return simulate(compose(*command.split(), "hydra.mode=RUN"), allow_problems=True)
+    return simulate(compose(*command.split(), "hydra.mode=RUN"), folder, allow_problems=True)
 
 
 def train(command: str) -> float:
@@ -70,7 +73,7 @@ class StoredRuns:
     def figures(self, overrides: Overrides) -> dict[str, Any]:
         """Return the run's line of the file; it is empty if there is none, and none are made."""
         command = command_of(overrides)
-        if command not in self._rows and self.trains:
+        if self.trains and self._lacks(command):
             began = time.process_time()
             row = self._rows[command] = self.measure(command)
             row |= {"cpu_s": round(time.process_time() - began), "launch": command}
@@ -79,6 +82,9 @@ class StoredRuns:
                 print(json.dumps(row), file=file)
             print(f"{row['loss']:.4f} {command}", file=sys.stderr, flush=True)
         return self._rows.get(command, {})
+
+    def _lacks(self, command: str) -> bool:
+        return command not in self._rows
 
     def measure(self, command: str) -> dict[str, Any]:
         """Make the run with these arguments, and return what is stored of it."""
@@ -91,3 +97,38 @@ class TimedRuns(StoredRuns):
     def measure(self, command: str) -> dict[str, Any]:
         summary = summary_of(command)
         return {"loss": round(loss_in(summary), 4), "seconds": round(summary["seconds"], 2)}
+
+
+class VersionedRuns(StoredRuns):
+    """Also stores each run's traffic, virtual seconds and metrics, and the release that made it.
+
+    A run with `evaluate.points` gets its `curve` too: pairs of seconds and loss.
+
+    Attributes:
+        renews: whether a stored run of another release is made again. The later line then counts.
+    """
+
+    renews = False
+
+    def _lacks(self, command: str) -> bool:
+        stored = self._rows.get(command)
+        return stored is None or (self.renews and stored.get("version") != __version__)
+
+    def measure(self, command: str) -> dict[str, Any]:
+        from dd_lightning.records import TAPE, read_tape
+
+        with tempfile.TemporaryDirectory() as folder:
+            summary = summary_of(command, folder)
+            events = read_tape(Path(folder) / TAPE)
+            points = [event for event in events if event.get("file", "").startswith("point-")]
+        metrics = {name: value for name, value in summary["metrics"].items() if value is not None}
+        row = {name: round(value, 4) for name, value in metrics.items()}
+        row["loss"] = round(loss_in(summary), 4)
+        row["bytes"] = summary["bytes"]["up"] + summary["bytes"]["down"]
+        row["seconds"] = round(summary["seconds"], 1)
+        row["joins"] = sum(learner["joins"] for learner in summary["per_learner"].values())
+        if points:
+            row["curve"] = [
+                [round(point["checkpoint_t_s"]), round(point["loss"], 3)] for point in points
+            ]
+        return row | {"version": __version__}

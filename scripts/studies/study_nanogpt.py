@@ -6,19 +6,19 @@ Each machine has 3 of the recipe's 12 sequences a step. So data-parallel trainin
 itself, and runs as one process. Every side gets its best learning rate, in factors of two and on
 the first seed. New runs need tiny Shakespeare as input.txt in the current folder, and all of them
 take a core about five hours. Stored runs are not made again, so it can be interrupted.
+With --renew, those of an earlier release are.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pandas as pd
-import stored_runs
 import tuning
-from benchmark_tables import HOME, NOT_RUN, RESULTS_PAGE, publish, seeds_cell
-from stored_runs import Overrides, StoredRuns
+from benchmark_tables import ABLATIONS_PAGE, HOME, NOT_RUN, RESULTS_PAGE, publish, seeds_cell
+from stored_runs import Overrides, StoredRuns, VersionedRuns
 from study_long_runs import gap_cell
 from study_rates import PLAIN, TUNING_SEED, parser_of
 from tuning import RATE
@@ -26,7 +26,6 @@ from tuning import RATE
 from dd_lightning.lab.report import style
 from dd_lightning.lab.report.study import markdown
 from dd_lightning.lab.report.study_speed_up import seconds_for
-from dd_lightning.version import __version__
 
 RESULTS = tuning.RESULTS.with_name("nanogpt_runs.jsonl")
 STEPS = 2000
@@ -68,8 +67,9 @@ def _longer(length: int, *optimizers: str) -> Arm:
     return Arm(title, _alone(length), "alone", (1, 0.5), optimizers, [TUNING_SEED])
 
 
-def _variant(name: str, value: object, seeds: Sequence[int]) -> Arm:
-    return Arm(f"`{name}={value}`", {name: value}, "learners", optimizers=["adamw"], seeds=seeds)
+def _variant(name: str, value: object, seeds: Sequence[int], of: Overrides | None = None) -> Arm:
+    settings = {**(of or {}), name: value}
+    return Arm(f"`{name}={value}`", settings, "learners", optimizers=["adamw"], seeds=seeds)
 
 
 LENGTHS = {"alone": 1, "alone_2x": 2, "alone_4x": 4}  # in multiples of the others' steps
@@ -79,22 +79,15 @@ METHODS = {
     "data_parallel": Arm("data-parallel on four", PLAIN),
 }
 LONGER = {"alone_2x": _longer(2, "muon"), "alone_4x": _longer(4, *OPTIMIZERS)}
-VARIANTS = {
-    "two_bits": _variant("algorithm.codec", "int2", SEEDS[:2]),
-    "twice_h": _variant("algorithm.sync_every", 48, SEEDS[:2]),
+VERSION_2 = {"algorithm.auto_version": 2}
+VARIANTS = {"two_bits": _variant("algorithm.codec", "int2", seeds=[1])}
+FORMER = {"version_2": Arm("four learners, version 2", VERSION_2, optimizers=["adamw"])}
+FORMER_VARIANTS = {
+    "former_two_bits": _variant("algorithm.codec", "int2", SEEDS[:2], VERSION_2),
+    "twice_h": _variant("algorithm.sync_every", 48, SEEDS[:2], VERSION_2),
     "former_rule": _variant("algorithm.auto_version", 1, seeds=[1]),
 }
-ARMS = METHODS | LONGER | VARIANTS
-
-
-class VersionedRuns(StoredRuns):
-    """Also stores each run's traffic, and the release that has made it."""
-
-    def measure(self, command: str) -> dict[str, Any]:
-        summary = stored_runs.summary_of(command)
-        traffic = summary["bytes"]["up"] + summary["bytes"]["down"]
-        loss = round(stored_runs.loss_in(summary), 4)
-        return {"loss": loss, "bytes": traffic, "version": __version__}
+ARMS = METHODS | LONGER | VARIANTS | FORMER | FORMER_VARIANTS
 
 
 def settings_of(optimizer: str, arm: str) -> dict[str, object]:
@@ -106,6 +99,8 @@ def best_rate(runs: StoredRuns, optimizer: str, name: str) -> float | None:
     arm = ARMS[name]
     if optimizer not in arm.optimizers:
         return None
+    if (optimizer, name) == ("adamw", "learners"):  # their search is not repeated for version 3
+        return best_rate(runs, optimizer, "version_2")
     tuned = settings_of(optimizer, name) | {"seed": TUNING_SEED}
     if arm.rate_of is None:
         trials = tuning.search(lambda point: runs.loss(tuned | point), {RATE: FIRST_RATE})
@@ -133,15 +128,19 @@ def one_machine(runs: StoredRuns, optimizer: str) -> pd.Series:
     return pd.Series(means).dropna()
 
 
-def speed_up_cell(losses: pd.Series, alone: pd.Series) -> str:
-    """Return how many times as many steps one machine needs for the worst and the best loss."""
+def speed_up_cell(losses: pd.Series, alone: pd.Series, time: float = 1) -> str:
+    """Return how many times as long one machine needs for the worst and the best loss.
+
+    Args:
+        time: of the runs, in multiples of one machine's shortest run.
+    """
     if losses.empty or len(alone) < 2:
         return NOT_RUN
     ends = []
     for loss in (losses.max(), losses.min()):
         length = seconds_for(loss, alone.items())
         bound = f"above {alone.index.max()}" if loss < alone.min() else "below 1"
-        ends.append(bound if length is None else f"{length:.1f}")
+        ends.append(bound if length is None else f"{length / time:.1f}")
     return " to ".join(dict.fromkeys(ends))
 
 
@@ -161,7 +160,7 @@ def rates(runs: StoredRuns) -> str:
     """Return the tuning seed's loss at each learning rate that was tried, with the best in bold."""
     rows = []
     for optimizer, title in OPTIMIZERS.items():
-        for name, arm in (METHODS | LONGER).items():
+        for name, arm in (METHODS | LONGER | FORMER).items():
             if (best := best_rate(runs, optimizer, name)) is None:
                 continue
             row = {"run": f"{title}, {arm.title}"}
@@ -169,25 +168,27 @@ def rates(runs: StoredRuns) -> str:
                 loss = runs.loss(settings_of(optimizer, name) | {RATE: rate, "seed": TUNING_SEED})
                 bold = "**" if rate == best else ""
                 row[str(rate)] = "" if loss is None else f"{bold}{loss:.3f}{bold}"
-            rows.append(row)
+            rows += [row] if any(list(row.values())[1:]) else []
     used = {column for row in rows for column in row if row[column]}
     shown = [{column: row[column] for column in row if column in used} for row in rows]
     return markdown(shown) if rows else NOT_RUN
 
 
-def variants(runs: StoredRuns, seeds: Sequence[int]) -> str:
-    """Return a row for each change to the default algorithm."""
-    usual = losses_of(runs, "adamw", "learners", seeds)
+def variants(
+    runs: StoredRuns, seeds: Sequence[int], names: Sequence[str] = ("learners", *VARIANTS)
+) -> str:
+    """Return a row for each of these arms with AdamW, beside the first."""
+    usual = losses_of(runs, "adamw", names[0], seeds)
     rows = []
-    for name in ("learners", *VARIANTS):
+    for name in names:
         losses = losses_of(runs, "adamw", name, seeds)
         run = settings_of("adamw", name) | {RATE: best_rate(runs, "adamw", name)}
         sent = [runs.figures(run | {"seed": seed})["bytes"] for seed in losses.index]
         row = {
-            "setting": ARMS[name].title if name in VARIANTS else "the default",
+            "setting": "the default" if name == "learners" else ARMS[name].title,
             "traffic": f"{max(sent) / 1e6:.0f} MB" if sent else NOT_RUN,
             "loss": seeds_cell(losses),
-            "gap to the default": gap_cell(losses, usual) if name in VARIANTS else "",
+            "gap to the first": "" if name == names[0] else gap_cell(losses, usual),
         }
         rows.append(row)
     return markdown(rows)
@@ -198,7 +199,10 @@ def published(runs: StoredRuns, seeds: Sequence[int] = SEEDS) -> dict[tuple[Path
     return {
         (HOME / "README.md", "nanogpt"): headline(runs, seeds),
         (RESULTS_PAGE, "nanogpt"): headline(runs, seeds),
-        (RESULTS_PAGE, "learning rates"): rates(runs),
+        (ABLATIONS_PAGE, "learning rates"): rates(runs),
+        (ABLATIONS_PAGE, "version 2"): variants(
+            runs, seeds, [*FORMER, "learners", *FORMER_VARIANTS]
+        ),
         (RESULTS_PAGE, "variants"): variants(runs, seeds),
     }
 
@@ -229,8 +233,10 @@ def main() -> None:
     parser.add_argument("--optimizers", nargs="+", choices=OPTIMIZERS, default=list(OPTIMIZERS))
     parser.add_argument("--arms", nargs="+", choices=ARMS, default=list(ARMS), help="to train")
     parser.add_argument("--publish", action="store_true", help="write the pages and the picture")
+    parser.add_argument("--renew", action="store_true", help="repeat the runs of earlier releases")
     given = parser.parse_args()
     runs = VersionedRuns(given.folder / RESULTS.name, trains=not given.show)
+    runs.renews = given.renew
     for optimizer in given.optimizers:
         for arm in given.arms:
             losses_of(runs, optimizer, arm, given.seeds)

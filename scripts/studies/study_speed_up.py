@@ -15,7 +15,7 @@ from pathlib import Path
 import pandas as pd
 import tuning
 from benchmark_tables import (
-    RESULTS_PAGE,
+    ABLATIONS_PAGE,
     loss_cell,
     one_machine_in,
     speed_up_cell,
@@ -203,7 +203,7 @@ def main() -> None:
     print(table(measure(given.folder, given.machines, given.seeds, not given.show, given.parts)))
     if given.publish:
         runs = measure(given.folder, MACHINES, given.seeds, trains=False)
-        write_into(RESULTS_PAGE, table(runs), "speed-up")
+        write_into(ABLATIONS_PAGE, table(runs), "speed-up")
         draw(runs[runs.part == "short"], RESULTS.with_name("speed_up.png"))
 
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pandas as pd
 import tuning
-from benchmark_tables import RESULTS_PAGE, publish, spread_cell
+from benchmark_tables import ABLATIONS_PAGE, publish, spread_cell
 from stored_runs import Overrides, StoredRuns, TimedRuns
 from study_rates import parser_of
 from study_speed_up import COMMON
@@ -83,7 +83,7 @@ def main() -> None:
     file = given.folder / RESULTS.name
     print(table(TimedRuns(file, trains=not given.show), given.arms, given.seeds))
     if given.publish:
-        publish({(RESULTS_PAGE, "unequal sites"): table(StoredRuns(file, trains=False))})
+        publish({(ABLATIONS_PAGE, "unequal sites"): table(StoredRuns(file, trains=False))})
 
 
 if __name__ == "__main__":

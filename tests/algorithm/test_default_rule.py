@@ -33,6 +33,14 @@ def test_the_momentum_follows_learners_and_merges(weights, merges, momentum):
     assert auto_momentum(weights, merges) == pytest.approx(momentum)
 
 
+@pytest.mark.parametrize(
+    ("learners", "merges", "gain"),
+    [(4, 20, 4**0.5), (4, 25, 25 / 10), (4, 500, 4**0.75), (16, 40, 16**0.5), (1, 500, 1)],
+)
+def test_the_gain_of_whitened_merges_grows_only_in_a_long_run(learners, merges, gain):
+    assert auto_momentum([1.0] * learners, merges, whitened=True) == pytest.approx(1 - 1 / gain)
+
+
 def test_another_optimizer_has_no_automatic_momentum():
     with pytest.raises(ValueError, match=r"outer\.momentum is 'auto'"):
         check_outer({"_target_": "torch.optim.SGD", "lr": 1.0, "momentum": "auto"})
@@ -58,7 +66,7 @@ def test_the_global_weights_go_as_far_as_the_learners_that_are_really_there_allo
     merger, weight = Merger(theta, algorithm, [(1, 0)]), theta.by_name["w"]
     optimizer = build_outer_optimizer(theta.root.parameters(), algorithm.outer)
     moves = []
-    for number, learners in enumerate([16] * 50 + [1] + [4] * 30, start=1):
+    for number, learners in enumerate([16] * 150 + [1] + [4] * 30, start=1):
         before = weight.detach().clone()
         header = ContributionHeader(
             generation=1, epoch=1, round=number, fragment=0, step=12 * number, steps=12, tokens=12,
@@ -70,4 +78,68 @@ def test_the_global_weights_go_as_far_as_the_learners_that_are_really_there_allo
         ]
         merger.merge(Merge(1, number, 0, (1, number), tuple(given), False), optimizer)
         moves.append((weight.detach() - before).mean().item())
-    assert [moves[0], *moves[49:51], moves[-1]] == pytest.approx([1.25, 4, 1, 2], rel=1e-3)
+    assert [moves[0], *moves[149:151], moves[-1]] == pytest.approx(
+        [1.25, 16**0.75, 1, 4**0.75], rel=5e-3
+    )
+
+
+def moves_of(info, updates, steps, merges=1, **settings):
+    """Return the last move of the global weights, if the learners send these in every round."""
+    given = {"preset": "auto", "fragments": 1, "sync_every": 24, "codec": "none"} | settings
+    algorithm = SyncerConfig.load({"learners": len(updates), "algorithm": given}).algorithm
+    theta = Theta(build_layout([info], algorithm), {info.name: torch.zeros(info.shape)})
+    merger, weight = Merger(theta, algorithm, [(1, 0)]), theta.by_name[info.name]
+    optimizer = build_outer_optimizer(theta.root.parameters(), algorithm.outer)
+    for number in range(1, merges + 1):
+        before, held = weight.detach().clone(), []
+        for learner, (update, count) in enumerate(zip(updates, steps, strict=True)):
+            header = ContributionHeader(
+                generation=1, epoch=1, round=number, fragment=0, step=count * number, steps=count,
+                tokens=count, odometer=count * number, base=(1, number - 1),
+            )  # fmt: skip
+            values = {info.name: before + update}
+            held.append(Contribution(header, values, learner=str(learner), weight=count))
+        merger.merge(Merge(1, number, 0, (1, number), tuple(held), False), optimizer)
+    return weight.detach() - before
+
+
+@pytest.mark.parametrize(
+    ("settings", "learners", "gain"),
+    [
+        ({"merge": "whitened_average"}, 16, 16**0.75),
+        ({"merge": "whitened_average"}, 1, 1),
+        ({"merge": "whitened_average", "auto_version": 2}, 16, 16**0.5),
+        ({"merge": "average"}, 16, 16**0.5),
+        ({"merge": "whitened_average", "outer": {"lr": 0.7, "momentum": 0.5}}, 16, 0.7 / 0.5),
+    ],
+)
+def test_whitened_merges_of_a_new_run_go_farther(settings, learners, gain):
+    updates, steps = [torch.ones(4)] * learners, [24] * learners
+    move = moves_of(TensorInfo("w", (4,)), updates, steps, merges=150, **settings)
+    assert move.mean().item() == pytest.approx(gain, rel=1e-3)
+
+
+@pytest.mark.parametrize(("auto_version", "expected"), [(3, 22), (2, 24)])
+def test_only_older_runs_make_up_for_a_slow_learner(auto_version, expected):
+    steps = [24, 24, 6]  # weighted by themselves, their mean is 22
+    updates = [torch.full((4,), float(count)) for count in steps]
+    settings = {"outer": {"lr": 1.0, "momentum": 0.0}, "auto_version": auto_version}
+    move = moves_of(TensorInfo("w", (4,)), updates, steps, **settings)
+    assert move.mean().item() == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("name", "shape"), [("feed_forward.w13.weight", (2, 8, 16)), ("experts.w13", (3, 2, 8, 16))]
+)
+def test_each_projection_of_a_fused_weight_is_whitened_as_if_it_stood_alone(name, shape):
+    generator, skew = torch.Generator().manual_seed(0), torch.logspace(0, -1, 8)[:, None]
+    updates = [skew * torch.randn(shape, generator=generator) for _ in range(2)]
+    settings = {"merge": "whitened_average", "outer": {"lr": 1.0, "momentum": 0.0}}
+    pairs = zip(*(update.view(-1, 8, 16) for update in updates), strict=True)
+    alone = [moves_of(TensorInfo("w", (8, 16)), pair, [24, 24], **settings) for pair in pairs]
+    fused = moves_of(TensorInfo(name, shape), updates, [24, 24], **settings)
+    torch.testing.assert_close(fused, torch.stack(alone).view(shape))
+
+    older = moves_of(TensorInfo(name, shape), updates, [24, 24], auto_version=2, **settings)
+    unknown = moves_of(TensorInfo("w", shape), updates, [24, 24], **settings)
+    assert torch.equal(older, unknown)

@@ -40,15 +40,17 @@ def test_zeros_stay_zeros_and_a_nan_is_noticed(codec):
     assert not codec.open(data, (2,), torch.float32).is_finite()
 
 
+@pytest.mark.parametrize("scale", [0, few_bits.FULL_LENGTH])
 @pytest.mark.parametrize("bits", [1, 2])
-def test_the_compiled_loops_give_the_bits_of_numpy(bits):
+def test_the_compiled_loops_give_the_bits_of_numpy(bits, scale):
     a = (normal((80, 256)) * torch.logspace(-44, 37, 80)[:, None]).numpy()
     a[3], a[40, 7], a[41, 9] = 0, np.nan, -np.inf
+    a[50, 3] *= 1000  # its scale reaches the limit
     zeros, results = np.zeros_like(a), []
     for kernels in (few_bits.PLAIN, few_bits.for_full_rows(True)):
         grids, codes = np.empty(80, np.uint32), np.empty((80, 32 * bits), np.uint8)
         left, out = np.empty(a.shape, np.uint16), np.empty_like(a)
-        kernels.round_rows(bits, grids, codes, a, zeros, zeros.astype(np.uint16), left)
+        kernels.round_rows(bits + scale, grids, codes, a, zeros, zeros.astype(np.uint16), left)
         kernels.add_rows(bits, grids, codes, zeros, out)
         results.append((grids, codes, left, out))
     for plain, compiled in zip(*results, strict=True):

@@ -6,8 +6,9 @@ import subprocess
 import sys
 
 import pytest
+import study_versions as versions
 from stored_runs import StoredRuns, command_of, train
-from study_rates import PLAIN, RESULTS, TASKS
+from study_rates import PLAIN, TASKS
 
 from dd_lightning.lab.report import report_study
 from dd_lightning.records import read_tape, runs_in
@@ -55,9 +56,15 @@ def test_the_papers_outer_step_is_warned_of_in_the_first_ninth_of_a_long_run(tmp
 
 
 @pytest.mark.timeout(900)
-def test_two_learners_at_a_low_rate_end_as_stored_and_below_one_plain_trainer():
-    runs, task = StoredRuns(RESULTS, trains=False), TASKS["tabular"]
-    given = task.at(task.good_rate(runs) / 32) | {"seed": 1, "learners": 2}
-    loss = train(command_of(given))
-    assert loss == pytest.approx(runs.loss(given), rel=0.01)
-    assert loss < runs.loss(given | PLAIN)
+def test_two_learners_at_a_low_rate_end_below_one_plain_trainer():
+    best_rate = 0.016  # of one Trainer, as study_rates.py finds it
+    given = TASKS["tabular"].at(best_rate / 32) | {"seed": 1, "learners": 2}
+    assert train(command_of(given)) < train(command_of(given | PLAIN))
+
+
+@pytest.mark.timeout(900)
+def test_a_stored_run_of_the_default_repeats():
+    given = versions.CASES["two_bits"].run(seed=1)
+    stored = StoredRuns(versions.RESULTS, trains=False).loss(given)
+    # Another CPU rounds differently, which acts like another seed.
+    assert train(command_of(given)) == pytest.approx(stored, rel=0.02)

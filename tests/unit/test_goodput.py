@@ -209,7 +209,9 @@ def test_the_command_shows_the_papers_figures_beside_ours(capsys, tmp_path):
 def test_the_manual_has_the_table_that_the_command_prints(capsys):
     assert main(["goodput", "--table", "paper"]) == 0
     printed = re.findall(r"([\d.]+) \([\d.]+\) \| (\d+)", capsys.readouterr().out)
-    shown = re.findall(r"\| ([\d.]+) \((\d+)\)", (DOCS / "results/README.md").read_text())
+    shown = re.findall(
+        r"\| ([\d.]+) \((\d+)\)", (DOCS / "../scripts/studies/README.md").read_text()
+    )
     assert shown == printed and len(shown) == 30
 
 

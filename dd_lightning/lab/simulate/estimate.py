@@ -302,8 +302,8 @@ def estimate_run(
     advice = []
     if algorithm.merge == AUTO and strips != 1:
         advice.append(
-            f"merges are {merge.describe(strips)}: {merge.remedy(learners, step_s)} (our "
-            "long runs show only a small gain from whitening)"
+            f"merges are {merge.describe(strips)}: {merge.remedy(learners, step_s)} "
+            "(whitening has lowered published losses by 1 to 2.5 %)"
         )
     if shares["syncer CPU"] > 0.99:
         advice.append("the syncer merges all the time: raise merge_threads, or take syncers=N")

@@ -38,6 +38,7 @@ from dd_lightning.protocol import (
     build_layout,
 )
 from dd_lightning.protocol.actions import MAIN, ROUNDED, DownloadPlan, WarmUp
+from dd_lightning.protocol.defaults.older_learners import is_old
 from dd_lightning.syncer import Merger, Theta
 from dd_lightning.theta import parameters_sha256
 from dd_lightning.transport import PayloadCodec, Published, encode_values
@@ -64,6 +65,8 @@ class ReplaySyncer:
         self._epoch = next(iter(script.lives.values())).joins[0].epoch
         self._layout: Layout | None = None  # once a learner has joined, as the codec
         self.codec: PayloadCodec
+        self._old_codec: PayloadCodec  # of the learners that were told an older `auto_version`
+        self._of_old_releases: set[str] = set()  # their incarnations
         self._initial: dict[str, Tensor] = {}  # what has come of version 0
         self._merger: Merger  # from version 0 on, as the optimizer
         self._optimizer: Any
@@ -91,6 +94,8 @@ class ReplaySyncer:
         if self.has_theta and self._epoch < join.epoch:
             return None
         row, incarnation = join.row, script.incarnation
+        if is_old(row.get("release", "")):
+            self._of_old_releases.add(incarnation)
         return Welcome(
             frozen=layout.frozen,
             learner=script.learner,
@@ -184,7 +189,9 @@ class ReplaySyncer:
 
     def receive(self, script: LifeScript, contribution: Contribution) -> Contribution:
         """A contribution after its way to the syncer, with the weight that it has here."""
-        encoded, rule = self.codec.encode(contribution), self._algorithm
+        codec = self._old_codec if script.incarnation in self._of_old_releases else self.codec
+        encoded = codec.encode(contribution)
+        rule = self._algorithm
         header = contribution.header
         return Contribution(
             structs.replace(header, payload=encoded.payload),
@@ -256,7 +263,9 @@ class ReplaySyncer:
                 f"{self._fingerprint}: another version of the task or of its data"
             )
         self._layout = layout
-        self.codec = PayloadCodec(layout.tensors, layout.fragments, self._algorithm.codec)
+        given = layout.tensors, layout.fragments, self._algorithm.codec
+        self.codec = PayloadCodec(*given, keeps_length=self._algorithm.keeps_length)
+        self._old_codec = PayloadCodec(*given)
         return layout
 
     def _set_theta(

@@ -35,6 +35,7 @@ from dd_lightning.lab.launch.resuming.steering import has_one_rate
 from dd_lightning.lab.launch.settings import Experiment, check_site, is_streamed
 from dd_lightning.lab.launch.starter import KEYS
 from dd_lightning.protocol import read_struct
+from dd_lightning.protocol.defaults.older_learners import with_known_version
 from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.syncer.parts import syncer_folders
 from dd_lightning.transport import LEARNER, Address, Ports, key_file, load_dial_keys, parse_address
@@ -188,6 +189,7 @@ def settings_of_site(values: Mapping[str, Any], name: str) -> dict[str, Any]:
     for_site = {key: value for key, value in launcher.items() if key not in (*at_home, *noted)}
     settings = {
         **values,
+        "algorithm": with_known_version(values["algorithm"]),
         "launcher": for_site | {"name": "local", "listen": LOOPBACK},
         "logger": {"csv": loggers["csv"]} if "csv" in loggers else None,
         "learner": values["learner"] | {"share": msgspec.to_builtins(shares_of(values)[name])},

@@ -13,7 +13,7 @@ from pkgutil import resolve_name
 
 import pytest
 import study_speed_up as speed_up
-from benchmark_tables import RESULTS_PAGE, by_method, cost_table, loss_table, verdict
+from benchmark_tables import ABLATIONS_PAGE, by_method, cost_table, loss_table, verdict
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 from run_benchmark import store, write_tuned
@@ -115,7 +115,7 @@ def test_the_pages_show_the_stored_runs():
     runs = speed_up.measure(speed_up.RESULTS.parent, speed_up.MACHINES, [1, 2, 3], trains=False)
     for table in (loss_table(benchmark_file()), cost_table(benchmark_file())):
         assert table in (ROOT / "docs/benchmark.md").read_text()
-    assert speed_up.table(runs) in RESULTS_PAGE.read_text()
+    assert speed_up.table(runs) in ABLATIONS_PAGE.read_text()
 
 
 def test_a_heuristic_is_patched_out_for_its_own_runs_only(tmp_path, monkeypatch):

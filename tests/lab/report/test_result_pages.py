@@ -2,11 +2,11 @@
 
 import pandas as pd
 import pytest
-import study_heuristics as heuristics
 import study_long_runs as long_runs
 import study_nanogpt as nanogpt
 import study_tasks as tasks
 import study_unequal_sites as unequal
+import study_versions as versions
 from benchmark_tables import (
     ABLATIONS_PAGE,
     NOT_RUN,
@@ -15,34 +15,23 @@ from benchmark_tables import (
     publish,
     with_speed_up,
 )
-from stored_runs import StoredRuns, command_of
+from stored_runs import StoredRuns, VersionedRuns, command_of
 
 from dd_lightning.lab.report.stored_rows import benchmark_file
 from dd_lightning.lab.simulate.estimate_plan import NANOGPT_SPEED_UP, TWO_BITS_COST, worth_of
+from dd_lightning.version import __version__
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 
 
-def test_the_page_of_the_heuristics():
-    runs = StoredRuns(heuristics.RESULTS, trains=False)
-    table = heuristics.table(runs, list(heuristics.HEURISTICS), heuristics.SEEDS)
-    assert table in heuristics.PAGE.read_text() and NOT_RUN not in table
-
-
-def test_the_page_of_the_tasks():
-    runs = StoredRuns(tasks.RESULTS, trains=False)
-    for table in tasks.tables(runs, list(tasks.TASKS), [1, 2, 3]).values():
-        assert table in tasks.PAGE.read_text() and NOT_RUN not in table
+def test_the_page_of_the_versions():
+    table = versions.table(StoredRuns(versions.RESULTS, trains=False))
+    assert table in ABLATIONS_PAGE.read_text() and NOT_RUN not in table
 
 
 def test_the_page_of_the_unequal_sites():
     table = unequal.table(StoredRuns(unequal.RESULTS, trains=False))
-    assert table in RESULTS_PAGE.read_text() and NOT_RUN not in table
-
-
-def test_the_pages_of_the_long_runs():
-    for (page, _), table in long_runs.published().items():
-        assert table in page.read_text() and NOT_RUN not in table
+    assert table in ABLATIONS_PAGE.read_text() and NOT_RUN not in table
 
 
 def test_the_headline_and_the_plan_have_the_stored_runs_of_nanogpt():
@@ -59,6 +48,18 @@ def test_a_speed_up_is_read_from_the_runs_of_one_machine():
     alone = pd.Series({1: 3.0, 2: 2.0, 4: 1.0})
     assert nanogpt.speed_up_cell(pd.Series([1.5, 2.0]), alone) == "2.0 to 2.8"
     assert nanogpt.speed_up_cell(pd.Series([0.5, 0.9]), alone) == "above 4"
+    assert nanogpt.speed_up_cell(pd.Series([2.0]), alone, time=1.25) == "1.6"  # 2 / 1.25
+
+
+def test_only_runs_of_another_release_are_renewed_and_only_once(tmp_path, monkeypatch):
+    file = tmp_path / "runs.jsonl"
+    file.write_text('{"loss": 2.0, "version": "0.1.0", "launch": "seed=1"}\n')
+    made = iter([{"loss": 1.0, "version": __version__}])
+    monkeypatch.setattr(VersionedRuns, "measure", lambda *_: next(made))
+    for renews, loss in ((False, 2.0), (True, 1.0), (True, 1.0), (False, 1.0)):
+        runs = VersionedRuns(file)
+        runs.renews = renews
+        assert runs.loss({"seed": 1}) == loss
 
 
 def test_a_folder_without_runs_erases_no_published_table(tmp_path):

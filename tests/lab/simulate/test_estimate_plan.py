@@ -327,7 +327,8 @@ def test_a_setting_is_used_or_named(estimate, capsys):
 
 
 def test_the_range_of_speed_ups_is_the_benchmarks():
-    table = (DOCS / "results/README.md").read_text().partition("results of speed-up")[2]
+    page = (DOCS / "../scripts/studies/README.md").read_text()
+    table = page.partition("results of speed-up")[2]
     rows = re.findall(
         r"^\| one data centre \| (\d+) \| learners .*\(([\d.]+) to ([\d.]+)\)", table, re.M
     )
