@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from torch.utils.data import SequentialSampler
+
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.checks.guard import guarded
@@ -21,6 +23,10 @@ from dd_lightning.protocol import (
 )
 
 FIRST_WITH_PLACE = 6  # the version of a learner's state
+COUNT_NOT_MOVED = (
+    "its loader goes on at batch {batch}, which `enumerate` counts as 0. If the loop looks data up "
+    "by that number, give the learner a `skip_to` that does nothing"
+)
 
 
 class Earlier(NamedTuple):
@@ -122,8 +128,14 @@ class LearnerData:
         return self.report.order.description(slot, bool(self.has_own_part))
 
     def repetition_remark(self) -> Remark | None:
-        """Return the warning that a restarted learner's data begins anew, if it does."""
+        """Return the warning that a restarted learner's data begins anew, if it does.
+
+        A loop that may look its data up by its own count gets a note of what was skipped.
+        """
         position = self.position
+        is_in_order = type(getattr(self.report.training, "sampler", None)) is SequentialSampler
+        if is_in_order and position.skipped_in_pass and not self._adapter.draws_batches:
+            return Remark(0, COUNT_NOT_MOVED.format(batch=position.skipped_in_pass), is_note=True)
         if not self._is_restarted or position.has_gone_on or position.is_left_to_script:
             return None
         loader = self.report.training

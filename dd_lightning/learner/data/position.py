@@ -152,6 +152,11 @@ class DataPosition:
         """Whether a batch of a watched loader was trained on."""
         return self._current is not None
 
+    @property
+    def skipped_in_pass(self) -> int:
+        """The batches that a restart has left out of the present pass."""
+        return 0 if self._current is None else self._current.start.offset
+
     def close(self) -> None:
         """Let go of the loaders."""
         watched.release(self)

@@ -131,6 +131,15 @@ def test_a_loader_goes_on_as_if_it_had_not_been_interrupted(new_run, kind, saves
     assert not warnings_of(run)
 
 
+@pytest.mark.parametrize("options", [{}, {"skip_to": lambda _: None}], ids=["note", "its advice"])
+def test_a_loop_that_may_pair_batches_with_their_numbers_is_told(new_run, options):
+    run = new_run()
+    train(LOADERS["in order"], 3, **options)
+    first, _ = train(LOADERS["in order"], 2, **options)
+    notes = [row["text"] for row in run.events("note") if "goes on at batch 3" in row["text"]]
+    assert (first[0], len(notes)) == ((0, 0) if options else (3 * SIZE, 1))
+
+
 @pytest.mark.parametrize("kind", LOADERS)
 def test_the_first_learner_draws_what_a_plain_script_does(new_run, kind):
     torch.manual_seed(0)
