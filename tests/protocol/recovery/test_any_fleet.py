@@ -1,4 +1,4 @@
-"""Fleets of every kind pass the strict judge, half of them with several syncers.
+"""The strict judge checks fleets of every kind, half of them with several syncers.
 
 `TEST_SEED=N TEST_DRAWS=125 pytest tests/protocol/recovery/test_any_fleet.py -k fresh` plays a
 thousand, with the seeds from N on. Each takes about three seconds.
@@ -23,6 +23,8 @@ ONCE_FAILED = {
     1799400004: "a sleeper applies one fragment of a syncer that has died",
     1799400051: "survivors of two starts have trained on one checkpoint",
 }
+STILL_FAIL = [1799300067, 1799400070, 1799500029, 1799500082, 1799500111, 1799500121]
+STILL_FAIL += [1799500131, 1799500201, 1799500206]
 
 
 @each_seed(slow=8)
@@ -33,4 +35,11 @@ def test_fresh_fleets(seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", ONCE_FAILED, ids=ONCE_FAILED.values())
 def test_fleets_that_once_failed(seed):
+    play_seed(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.xfail(raises=AssertionError, strict=True, reason="a known fault of the recovery")
+@pytest.mark.parametrize("seed", STILL_FAIL)
+def test_fleets_that_still_fail(seed):
     play_seed(seed)
