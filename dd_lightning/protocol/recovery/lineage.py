@@ -274,7 +274,8 @@ class Lineage:
         if abs(held.version[1] - best.version[1]) <= MOST_LAG:
             return True
         brings_more = held.own > best.inherited - held.inherited
-        return held.version[0] < self._epoch and self._was_taken.get(upload.learner, brings_more)
+        is_on_the_line = self._continues(upload.work.fragment, held)
+        return is_on_the_line and self._was_taken.get(upload.learner, brings_more)
 
     def closed(self, uploads: Sequence[Contribution], made: Next) -> None:
         """Note whose weights a round has taken, once it has closed with these contributions."""

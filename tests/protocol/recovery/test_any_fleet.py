@@ -22,8 +22,9 @@ ONCE_FAILED = {
     1799200130: "a crash has cut the replacement of merged work short",
     1799400004: "a sleeper applies one fragment of a syncer that has died",
     1799400051: "survivors of two starts have trained on one checkpoint",
+    1799500121: "a survivor is two merges behind the checkpoint",
 }
-STILL_FAIL = [1799300067, 1799400070, 1799500029, 1799500082, 1799500111, 1799500121]
+STILL_FAIL = [1799300067, 1799400070, 1799500029, 1799500082, 1799500111]
 STILL_FAIL += [1799500131, 1799500201, 1799500206]
 
 
