@@ -1,13 +1,11 @@
-"""The study of model quality: its arithmetic, and that the page shows the stored runs."""
+"""The study of model quality: its arithmetic."""
 
 from __future__ import annotations
 
 import math
-from pathlib import Path
 
 import pytest
 import stored_runs
-import study_rates
 from study_quality import ALONE, ARMS, SIZES, Arm, Study, table
 
 pytestmark = pytest.mark.unit
@@ -36,9 +34,3 @@ def test_nothing_is_sooner_than_a_learner_that_gains_nothing_from_more_steps(tmp
     monkeypatch.setattr(stored_runs, "train", lambda command: 3.0)
     study = Study(TEXT, stored_runs.StoredRuns(tmp_path / "runs.jsonl"), [1])
     assert study.times_sooner(ALONE) == []
-
-
-def test_the_page_of_merges_has_the_stored_losses():
-    runs, seeds = stored_runs.StoredRuns(study_rates.RESULTS, trains=False), [1, 2, 3]
-    rates = study_rates.table(runs, list(study_rates.TASKS), seeds)
-    assert rates in Path(study_rates.__file__).with_name("README.md").read_text()

@@ -68,7 +68,7 @@ def test_torch_loads_weights_only_and_yaml_loads_plain_values(nodes):
             only = given.get("weights_only")
             is_asked_for = only is not None and ast.unparse(only) == "not trusted"  # `--trust`
             assert is_asked_for or getattr(only, "value", None) is True, f"{path}:{node.lineno}"
-        if owner_of(node) == "yaml" and str(path) != "yaml_files.py":  # see the next test
+        if owner_of(node) == "yaml" and str(path) != "settings/yaml_files.py":  # see the next test
             # compose makes nodes of the text, never objects
             plain = ("safe_load", "safe_dump", "dump", "compose")
             assert name_of(node) in plain, f"{path}:{node.lineno}"

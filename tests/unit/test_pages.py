@@ -41,13 +41,14 @@ def test_the_file_tree_is_true():
 
 
 def test_a_package_imports_only_those_above_it_in_the_architecture():
-    order = re.findall(r"^\| `([a-z/]+)/` \|", ARCHITECTURE.read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| `([a-z_/]+)/` \|", ARCHITECTURE.read_text(), re.MULTILINE)
+    order = list(dict.fromkeys(rows))  # a later table names some of them again
     package = ROOT / "dd_lightning"
     there = [
         p.parent for p in package.rglob("__init__.py") if p.parent not in (package, package / "lab")
     ]
     assert sorted(order) == sorted(str(folder.relative_to(package)) for folder in there)
-    for name in order:
+    for name in set(order) - {"compatibility"}:  # which forwards to wherever a name is now
         for file in (package / name).glob("*.py"):
             for imported in imports(file):
                 holders = [one for one in order if f"{imported}.".startswith(dotted(one))]

@@ -20,9 +20,8 @@ class SlowCore:
 
     def __init__(self, clock: list[float]) -> None:
         self.config = SyncerConfig()
-        self.run = types.SimpleNamespace(
-            merges=0, initialized=False, sessions={"s": ("0", 1)}, layout=None
-        )
+        self.run = types.SimpleNamespace(merges=0, initialized=False, layout=None)
+        self.run.arrivals = types.SimpleNamespace(sessions={"s": ("0", 1)})
         self.run.start = types.SimpleNamespace(has_mirror=False)
         self.run.live = [types.SimpleNamespace(reported_s=clock[0])]
         self.checkpoints = types.SimpleNamespace(

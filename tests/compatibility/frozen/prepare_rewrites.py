@@ -49,8 +49,8 @@ def main():
 
 
 def check(first, second, log):
-    toy.check_whole_epochs(first)
-    toy.check_whole_epochs(second, trained_before=16)  # its one batch before the crash
+    for seen in (first, second):
+        assert seen and sorted(seen) == sorted(toy.ALL * (len(seen) // toy.ROWS))
 
 
 if __name__ == "__main__":

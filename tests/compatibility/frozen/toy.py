@@ -113,14 +113,6 @@ def check_continued(first, second):
         assert abs(rate - PEAK * (1 - step / STEPS)) < 1e-9, (step, rate)
 
 
-def check_whole_epochs(seen, trained_before=0):
-    """A restarted learner skips what it has trained before, if the syncer has heard of that."""
-    rest = len(seen) % ROWS
-    assert seen and rest in (0, -trained_before % ROWS)
-    assert len(set(seen[:rest])) == rest and set(seen[:rest]) <= set(ALL)
-    assert sorted(seen[rest:]) == sorted(ALL * (len(seen) // ROWS))
-
-
 def shards(count=16):
     names = [f"copy-{me()}-{number:02}.tar" for number in range(count)]
     for number, name in enumerate(names):
