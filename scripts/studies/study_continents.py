@@ -78,11 +78,11 @@ TITLES = {
 }
 TRIALS: dict[str, Mapping[str, Overrides]] = {
     "learners": {"the defaults": FAR | {RATE: 0.004}},
-    "diloco": {"H 30": _diloco(30, 900_000), "H 60": _diloco(60, 1_100_000)},
+    "diloco": {"H 30": _diloco(30, 900_000)},
     ALONE: {"no preemption": {**TIMED, **nanogpt.METHODS[ALONE].settings, RATE: 0.004}},
     "ddp": {
         f"{accumulation} batches a step, rate {rate}": _ddp(accumulation, rate)
-        for accumulation, rate in ((8, 0.016), (8, 0.032))
+        for accumulation, rate in ((2, 0.016), (8, 0.016))
     },
 }
 
