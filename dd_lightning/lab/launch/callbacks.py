@@ -17,6 +17,7 @@ from dd_lightning.lab.launch.simulated import STEPS
 from dd_lightning.learner.lightning import Callback, LightningModule, Trainer
 from dd_lightning.learner.loops.trainer_loops import UncopiedCallback
 from dd_lightning.protocol import read_struct
+from dd_lightning.protocol.defaults.older_learners import with_known_version
 
 
 def callbacks_of_run(values: Mapping[str, Any], learner: str, folder: Path) -> list[Callback]:
@@ -74,7 +75,12 @@ class IgnoredSettings(Callback):
         learner = trainer.strategy._joined
         config = learner.session.config.to_dict()
         of_run = config | {"budget": {"tokens": config["budget_tokens"]}}
-        if ignored := ", ".join(_differences(self._own, of_run)):
+        # A site's file names no version that an older release would refuse.
+        own, of_run = (
+            values | {"algorithm": with_known_version(values["algorithm"])}
+            for values in (self._own, of_run)
+        )
+        if ignored := ", ".join(_differences(own, of_run)):
             learner._warn(
                 f"the syncer's settings hold, and these of its own are ignored: {ignored}"
             )
