@@ -92,6 +92,7 @@ class Life:
     failed: str = ""
     toy: Toy | None = None
     core: LearnerCore | None = None
+    link_type = LearnerLink
     link: LearnerLink = None  # type: ignore[assignment]
     session: str = ""
     alive: bool = True
@@ -123,7 +124,7 @@ class Life:
 
     def make_link(self, join: msg.Join, now: float) -> None:
         self.states = StateLink(join.wants_state)
-        self.link = LearnerLink(
+        self.link = self.link_type(
             join, now=now, address="virtual", connect_timeout_s=1e6,
             plugins=(self.states, CutLink()),
         )  # fmt: skip

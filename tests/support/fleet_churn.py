@@ -21,6 +21,7 @@ from msgspec import structs
 
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.delivery.last_download import DownloadingLink, take_exact
 from dd_lightning.protocol.layout import syncer_of
 from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.run_state import Start
@@ -70,17 +71,27 @@ class Steps(Toy):
 class Process(DecodingLife):
     """A machine's dealings with the syncers. The machine makes the steps."""
 
+    link_type = DownloadingLink
+
     def make_link(self, join, now):
         self.machine = self.fleet.churn.machines[self.name]
         self.machine.life = self
         self.may_fail = True  # for one reason only: see `kill`
         self.toy = Steps(self, self.fleet.config.algorithm.fragments)
+        self.lacking = {}  # as in `learner/attachment.py`
+        self.downloaded = {}  # the fragments that have come after the release
         super().make_link(structs.replace(join, skips=True), now)
 
     def deliver(self, message, payload, now):
-        super().deliver(message, payload, now)
+        if take_exact(self.lacking, message):
+            self.downloaded[message.fragment] = sum(payload[0].values())
+            return
         if isinstance(message, msg.Released):
             self.machine.lost_steps = max(self.machine.lost_steps, message.lost_steps)
+            if message.lacks and not self.downloaded:  # it stays for the final weights
+                self.lacking = dict(enumerate(message.lacks))
+                return
+        super().deliver(message, payload, now)
         if isinstance(message, msg.Welcome):
             self.rollbacks = message.rollbacks
             if self.machine.slot is None:
@@ -101,9 +112,16 @@ class Process(DecodingLife):
     def boundary(self, now, stepped):
         self.machine.boundary(now, stepped)
 
+    @property
+    def has_ended(self):
+        """Its training is over, although its last download may go on."""
+        return self.ended or (self.link is not None and self.link.is_released)
+
     def kill(self, now):
         """A machine that the run has forgotten is started anew, as its refusal asks."""
         churn, reason, self.failed = self.fleet.churn, self.failed, ""
+        if self.link.is_released:  # only its last download has broken off
+            return self.leave(now)
         if reason:
             assert "other machines have taken its place" in reason, reason
             (site,) = (site for site, one in churn.sites.items() if one is self.machine)
@@ -125,7 +143,7 @@ class Machine:
 
     @property
     def is_alive(self):
-        return self.life.alive and not self.life.ended
+        return self.life.alive and not self.life.has_ended
 
     @property
     def holds_a_model(self):

@@ -65,7 +65,7 @@ class StrictJudge:
     def comes_back(self, life):
         """A cut link works again. The run then owes most of what only that machine holds."""
         churn = self.churn
-        is_back = life.alive and not life.ended and churn.now >= life.cut_until
+        is_back = life.alive and not life.has_ended and churn.now >= life.cut_until
         if is_back and life.position < churn.steps - 1 and not churn.syncer.core.progress.end:
             surplus = (sums(life.toy.theta) - self._best_in_reach(without=life)).clamp(min=0)
             returned = torch.minimum(surplus, self._may_return)
@@ -149,7 +149,7 @@ class StrictJudge:
                 any(held.incarnation == life.incarnation for held in merge.contributions)
                 for merge in newest.values()
             )
-            if not (took_part and life.ended):
+            if not (took_part and life.has_ended):
                 continue
             # Under a budget, a learner is told to end while its last rounds are still unmerged.
             early = USUAL_ROUNDS * self.round * churn.steps / churn.budget if churn.budget else 0
@@ -157,5 +157,5 @@ class StrictJudge:
             if life.together or (self.slowest_s <= THIN_S and not life.cut_until):
                 for fragment, own in enumerate(life.toy.theta):
                     came = life.core.came_last.get(fragment) if life.together else None
-                    has = sum(came.values()) if came else own
+                    has = sum(came.values()) if came else life.downloaded.get(fragment, own)
                     assert torch.equal(has, final[fragment]), f"{machine.name} lacks final weights"
