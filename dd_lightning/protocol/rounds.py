@@ -88,6 +88,7 @@ class Rounds:
         run, number = self.run, self.run.book.next_round
         run.book.next_round += 1
         fragment = run.book.fragment_of(number)
+        asked = run.survivors.in_time(asked, fragment)
         if carriers := [member for member in asked if run.survivors.carries(member, fragment)]:
             run.fragments.reanchor.add(fragment)
             for member in carriers:

@@ -104,6 +104,8 @@ class Offers:
             is_in = round_.holds(member.learner, member.generation)
             if not is_passed_over or is_in or not self._holds_an_outage(member, fragment):
                 continue
+            if run.survivors.is_too_late(member, fragment):
+                continue
             has_answered = member.learner not in round_.unanswered.keys() | round_.struck.keys()
             is_outdone = replaces and member.learner in round_.roster and has_answered
             if is_outdone or not run.survivors.carries(member, fragment):

@@ -196,6 +196,14 @@ class Lineage:
             self._lines[fragment].rivals.add(held[fragment].version)
         return bool(new)
 
+    def outdoes(self, fragment: int, weights: Weights, other: Weights, round_tokens: float) -> bool:
+        """Return whether these weights would win a `challenge` once the others were recovered."""
+        shared = min(weights.inherited, other.inherited)
+        if weights.version[0] != other.version[0]:
+            shared = min(shared, self._lines[fragment].shared)
+        trained = weights.tokens - shared - MARGIN * (other.tokens - shared)
+        return max(trained, weights.inherited - other.tokens) > FAR * round_tokens
+
     def _is_new(self, fragment: int, weights: Weights) -> bool:
         """Return whether these weights are no rival yet, and have not just lost to richer ones."""
         line = self._lines[fragment]

@@ -6,6 +6,8 @@ or in its own checkpoint. `lineage.py` has the rules by which weights are compar
 A recovery takes one fragment after the other, which lasts long over a thin link. So that all get
 the same training, the survivor with the richest weights in a recovery merge becomes a *source*. No
 other fragment is then merged without its weights, or without weights that are nearly as rich.
+A survivor that returns in the middle is *too late*: unless it is clearly richer than the sources,
+it is left out of the remaining fragments as well, for as long as a source can supply them.
 """
 
 from __future__ import annotations
@@ -76,6 +78,8 @@ class Survivors:
         self.has_new_rival = self.is_keeping = False
         self._returned_s: dict[str, float] = run.by_learner({})  # each survivor's first return
         self._sources: dict[str, None] = run.by_learner({})
+        self._taken: dict[str, None] = run.by_learner({})  # all that were in a recovery merge
+        self._too_late: dict[str, None] = run.by_learner({})
 
     @property
     def holds_merges(self) -> bool:
@@ -83,6 +87,49 @@ class Survivors:
 
     def carries(self, member: Member, fragment: int) -> bool:
         """Return whether the learner's weights are to replace the global fragment."""
+        return self._leads(member, fragment) and not self.is_too_late(member, fragment)
+
+    def is_too_late(self, member: Member, fragment: int) -> bool:
+        """Return whether the fragment is recovered without this survivor, as the first ones were.
+
+        A finished learner hands in its weights in any case.
+        """
+        if member.learner not in self._too_late or member.finals:
+            return False
+        return self._leads(member, fragment) and bool(self._held_by_sources(fragment))
+
+    def _held_by_sources(self, fragment: int) -> list[Weights]:
+        """Return the weights that sources have yet to upload for a fragment's first merge."""
+        run = self.run
+        if fragment not in run.lineage.as_restored():
+            return []
+        return [
+            run.lineage.held_by(member, fragment)
+            for member in run.in_state(TRAINING, FINISHING)
+            if member.learner in self._sources and self._leads(member, fragment)
+        ]
+
+    def _comes_too_late(self, member: Member) -> bool:
+        """Return whether a returning learner would lose to the sources, were the recovery over."""
+        lineage = self.run.lineage
+        remaining = [p for p in lineage.as_restored() if self._leads(member, p)]
+        if member.learner in self._taken or not remaining:
+            return False
+        tokens = round_tokens(self.run, member)
+        return all(
+            any(
+                not lineage.outdoes(fragment, lineage.held_by(member, fragment), held, tokens)
+                for held in self._held_by_sources(fragment)
+            )
+            for fragment in remaining
+        )
+
+    def in_time(self, members: Sequence[Member], fragment: int) -> Sequence[Member]:
+        """Return these learners without those that are too late, unless the quorum needs them."""
+        others = [member for member in members if not self.is_too_late(member, fragment)]
+        return others if len(others) >= self.run.config.quorum else members
+
+    def _leads(self, member: Member, fragment: int) -> bool:
         if not holding.is_withheld(member, fragment) or member.given_up >= MOST_MISSES:
             return False
         held = self.run.lineage.held_by(member, fragment)
@@ -141,6 +188,9 @@ class Survivors:
     def recovered(self, uploads: Sequence[Contribution]) -> None:
         """Note the source of a recovery merge, before `Lineage` has its new version."""
         self._sources[self.run.lineage.richest(uploads).learner] = None
+        for upload in uploads:
+            self._taken[upload.learner] = None
+            self._too_late.pop(upload.learner, None)
 
     def lacks_source(self, fragment: int, uploads: Sequence[Contribution]) -> bool:
         """Return whether a merge of these uploads would leave a recovery half done."""
@@ -174,6 +224,12 @@ class Survivors:
         Without a restart, that takes a run whose clock has waited for the learner's tokens.
         """
         run = self.run
+        if has_returned:
+            self._too_late.pop(member.learner, None)
+            if self._comes_too_late(member):
+                self._too_late[member.learner] = None
+        if any(self.is_too_late(member, fragment) for fragment in holding.withheld_from(member)):
+            return
         by_start = defaultdict[int, dict[int, Weights]](dict)
         for fragment in holding.withheld_from(member):
             weights = run.lineage.held_by(member, fragment)

@@ -23,14 +23,14 @@ ONCE_FAILED = {
     1799400004: "a sleeper applies one fragment of a syncer that has died",
     1799400051: "survivors of two starts have trained on one checkpoint",
     1799400070: "a site gets the final weights after its release",
+    1799500082: "a survivor returns near the end of a recovery",
+    1799500111: "a survivor of an earlier start returns in the middle of a recovery",
     1799500121: "a survivor is two merges behind the checkpoint",
     1799500201: "a late recovery leaves a site to download the final weights",
 }
 STILL_FAIL = {
     1799300067: "a survivor is cut off in the middle of a recovery, and the syncer crashes again",
     1799500029: "a thin survivor holds fragments of different versions",
-    1799500082: "a survivor returns near the end of a recovery",
-    1799500111: "a survivor of an earlier start returns in the middle of a recovery",
     1799500131: "a new site trains through a slow recovery, and each fragment keeps another part",
     1799500206: "the fleet counts 16 bits for an upload, so a slow site's third one has no room",
 }

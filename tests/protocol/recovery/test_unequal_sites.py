@@ -261,3 +261,16 @@ def test_drawn_fleets_of_unequal_sites(seed):
     run = drawn_unequal(seed)
     print(run.plan)
     run.run().check()
+
+
+@pytest.mark.parametrize("is_richer", [False, True])
+def test_a_site_that_returns_during_the_recovery_is_in_all_fragments_or_in_none(is_richer):
+    run = Unequal([LARGE, (800, 1.0)], steps=260, parameters=10**9).run(20)
+    run.take_over(120, 0, 36)  # the recovery begins after 30 s, and takes a step for a fragment
+    run.pause(0, 118 if is_richer else 0)  # for nearly all of the outage
+    run.run(175)
+    assert 0 < len(run.syncer.core.run.lineage.as_restored()) < len(run.syncer.theta)
+    held = [weights[1].item() for weights in run.run(220).syncer.theta]
+    outage = 800 * 120  # the late site's tokens in that time
+    assert [tokens > outage for tokens in held] == [is_richer] * len(held)
+    run.run().check()
