@@ -27,7 +27,7 @@ from dd_lightning.lab.report.study import markdown
 RESULTS = nanogpt.RESULTS.with_name("continents_runs.jsonl")
 SEEDS = nanogpt.SEEDS
 SECONDS = 2000
-ALL_REDUCE_S = 42  # the mean of a run; it is shorter while a site is away
+ALL_REDUCE_S = 42  # a rough mean; it varies by run, and is shorter while a site is away
 SITES = 4
 TIMED = nanogpt.RECIPE | {
     "task.module.optimizer.kind": "muon",
@@ -46,13 +46,15 @@ FAR = TIMED | {
 }
 
 
-def _diloco(sync_every: int, tokens: int) -> Overrides:
+def _diloco(sync_every: int, tokens: int, steps: int) -> Overrides:
     """Return synchronous DiLoCo with our 4 bits, and with the benchmark's best outer step.
 
     A budget of tokens ends the run, because a preempted site would otherwise make up its steps.
+    Learners that wait for each other follow their own steps, so the schedule is fitted by `steps`.
     """
     method = {"algorithm": "muloco", "algorithm.codec": "int4", OUTER_RATE: 1, OUTER_MOMENTUM: 0.44}
-    return FAR | method | {"algorithm.sync_every": sync_every, "budget.tokens": tokens, RATE: 0.004}
+    length = {"budget.tokens": tokens, "task.module.optimizer.total_steps": steps}
+    return FAR | method | length | {"algorithm.sync_every": sync_every, RATE: 0.004}
 
 
 def _ddp(accumulation: int, rate: float) -> Overrides:
@@ -76,13 +78,14 @@ TITLES = {
     ALONE: "one machine",
     "ddp": "DDP",
 }
+OPTIONAL = ("diloco",)  # the pages leave it out while it has no stored run
 TRIALS: dict[str, Mapping[str, Overrides]] = {
     "learners": {"the defaults": FAR | {RATE: 0.004}},
-    "diloco": {"H 30": _diloco(30, 900_000)},
+    "diloco": {"H 30": _diloco(30, 900_000, 1230)},
     ALONE: {"no preemption": {**TIMED, **nanogpt.METHODS[ALONE].settings, RATE: 0.004}},
     "ddp": {
         f"{accumulation} batches a step, rate {rate}": _ddp(accumulation, rate)
-        for accumulation, rate in ((2, 0.016), (8, 0.016))
+        for accumulation, rate in ((2, 0.016), (8, 0.016), (16, 0.016))
     },
 }
 
@@ -108,6 +111,8 @@ def headline(runs: StoredRuns, seeds: Sequence[int]) -> str:
     rows = []
     for method, title in TITLES.items():
         found = pd.DataFrame(best_runs(runs, method, seeds), columns=["loss", "seconds"])
+        if found.empty and method in OPTIONAL:
+            continue
         longer = found.seconds.max() / SECONDS
         row = {"method": title, "loss": seeds_cell(found.loss)}
         row["time"] = f"{found.seconds.max():,.0f} s" if len(found) else NOT_RUN
@@ -118,16 +123,13 @@ def headline(runs: StoredRuns, seeds: Sequence[int]) -> str:
 
 def tuning_table(runs: StoredRuns) -> str:
     """Return a row for each trial of the rivals that have several."""
-    rows = [
-        {
-            "method": TITLES[method],
-            "trial": name,
-            "loss": NOT_RUN if pd.isna(loss) else f"{loss:.3f}",
-        }
-        for method in TRIALS
-        if len(TRIALS[method]) > 1
-        for name, loss in trials_of(runs, method).items()
-    ]
+    rows = []
+    for method, trials in TRIALS.items():
+        for name, settings in trials.items() if len(trials) > 1 else ():
+            run = runs.figures({**settings, "seed": TUNING_SEED})
+            row = {"method": TITLES[method], "trial": name}
+            row["loss"] = f"{run['loss']:.3f}" if run else NOT_RUN
+            rows.append(row | {"time": f"{run['seconds']:,.0f} s" if run else NOT_RUN})
     return markdown(rows)
 
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import pandas as pd
 import tuning
-from benchmark_tables import ABLATIONS_PAGE, HOME, NOT_RUN, RESULTS_PAGE, publish, seeds_cell
+from benchmark_tables import ABLATIONS_PAGE, NOT_RUN, RESULTS_PAGE, publish, seeds_cell
 from stored_runs import Overrides, StoredRuns, VersionedRuns
 from study_long_runs import gap_cell
 from study_rates import PLAIN, TUNING_SEED, parser_of
@@ -197,7 +197,6 @@ def variants(
 def published(runs: StoredRuns, seeds: Sequence[int] = SEEDS) -> dict[tuple[Path, str], str]:
     """Return the manual's tables, by their page and their mark on it."""
     return {
-        (HOME / "README.md", "nanogpt"): headline(runs, seeds),
         (RESULTS_PAGE, "nanogpt"): headline(runs, seeds),
         (ABLATIONS_PAGE, "learning rates"): rates(runs),
         (ABLATIONS_PAGE, "version 2"): variants(

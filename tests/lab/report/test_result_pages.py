@@ -2,6 +2,7 @@
 
 import pandas as pd
 import pytest
+import study_continents as continents
 import study_long_runs as long_runs
 import study_nanogpt as nanogpt
 import study_tasks as tasks
@@ -22,6 +23,12 @@ from dd_lightning.lab.simulate.estimate_plan import NANOGPT_SPEED_UP, TWO_BITS_C
 from dd_lightning.version import __version__
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
+
+
+def test_the_pages_of_the_three_continents():
+    tables = continents.published(StoredRuns(continents.RESULTS, trains=False))
+    for (page, _), table in tables.items():
+        assert table in page.read_text() and NOT_RUN not in table
 
 
 def test_the_page_of_the_versions():
