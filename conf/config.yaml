@@ -35,8 +35,9 @@ network:  # beside the settings of the profile
   # The most TCP connections over which a large payload is spread, as the real transport does. With
   # `null` there is one, and links that name no `tcp` have CUBIC, as in releases before 0.9.0.
   connections: 8
-# Set `budget.tokens` to end the run after that many merged tokens, summed over all learners. The
-# learning-rate schedule then follows the tokens too. With `null`, the run ends at `max_steps`.
+# Set `budget.tokens` to end the run after that many merged tokens, summed over all learners. Under
+# `algorithm.clock=run`, the learning-rate schedule then follows the tokens too. With `null`, the run
+# ends at `max_steps`.
 budget: {tokens: null}
 syncer: {}  # Give any setting of `dd-lightning syncer` here, as in `syncer.advertise=HOST`.
 # The number of threads that compute a merge. `auto` takes the syncer's free cores.
