@@ -21,6 +21,7 @@ from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.commands.status import TIMEOUT_S, UNREACHABLE, Asker, add_arguments
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.files import local_path
+from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import RunLock, RunLocked
 from dd_lightning.transport import Declined, each_syncer
 
@@ -168,6 +169,9 @@ def _announce(plan: Mapping[str, Any]) -> int:
 def _how_to_resume(run: Path) -> str:
     words = ["syncer", "--resume", "--run-dir", str(run)]
     if (run / "config.yaml").exists():
+        if read_stored(run / "config.yaml").get("mode") == "simulate":
+            export = shlex.join(["dd-lightning", "export", str(run)])
+            return f"a simulated run cannot go on; to get these weights: {export}"
         words = ["launch", "launcher.resume=last", f"hydra.run.dir={run}"]
     elif (count := len(each_syncer(str(run)))) > 1:
         words += ["--shard", f"0/{count}"]

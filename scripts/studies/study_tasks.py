@@ -10,6 +10,7 @@ them.
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
@@ -274,9 +275,8 @@ def prepare(folder: Path, write: Callable[[Any, Path], None], source: Path | Non
         partial.rename(folder)
 
 
-def main() -> None:
-    parser = parser_of(__doc__, [1, 2, 3])
-    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
+def add_data_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that say where the text and the photos are."""
     parser.add_argument("--text", type=Path, help="to fine-tune on; ours is tiny Shakespeare")
     parser.add_argument(
         "--photos",
@@ -284,6 +284,12 @@ def main() -> None:
         default="/usr/share/datasets/fashion-mnist",
         help="its .gz files; default: where Debian's dataset-fashion-mnist has them",
     )
+
+
+def main() -> None:
+    parser = parser_of(__doc__, [1, 2, 3])
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
+    add_data_options(parser)
     parser.add_argument("--publish", action="store_true", help="write the tables into the manual")
     given = parser.parse_args()
     if not given.show and any(TASKS[name].is_own for name in given.tasks):

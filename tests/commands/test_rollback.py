@@ -110,6 +110,25 @@ def test_a_live_run_goes_back_and_its_learner_follows(tmp_path, start, loop, par
             assert row["processed"] == row["merged"] + row["lost"]
 
 
+def test_a_simulated_run_goes_back_and_its_printed_command_gives_those_weights(tmp_path, capsys):
+    run = tmp_path / "run"
+    simulated = [
+        "experiment=smoke",
+        "mode=simulate",
+        "checkpoint.every_s=1",
+        "trainer.max_steps=60",
+    ]
+    assert main(["launch", *simulated, f"hydra.run.dir={run}"]) == 0
+    last = weights(run)
+    assert main(["rollback", str(run), "--to-step", "40"]) == 0
+    printed = capsys.readouterr().out.partition("these weights: dd-lightning ")[2].splitlines()[0]
+    file = ["--format", "state_dict", "--out", str(tmp_path / "earlier.pt")]
+    assert main([*shlex.split(printed), *file]) == 0
+    exported, earlier = torch.load(tmp_path / "earlier.pt"), weights(run)
+    assert not same(earlier, last)
+    assert all(torch.equal(exported[name], value) for name, value in earlier.items())
+
+
 def test_a_stopped_run_goes_back_and_forth_and_branches(tmp_path, start, capsys):
     run, branch = tmp_path / "run", tmp_path / "cool down"
 

@@ -209,9 +209,12 @@ class Syncers(LinkFleet):
         super().__init__([], algorithm={"preset": "auto"}, **shard, **config)
         self.churn, self.count, self.hop_s = churn, count, hop_s
         self.disks_s = [0.0] * count  # what each takes for its part of a checkpoint
-        self.codec = "bf16"  # the toy's differences are not rounded
         self.lacks = 0  # checkpoints that the next start does not find
         self.gains = {}  # of each fragment's last merge, in steps
+
+    def difference(self, upload):
+        """The toy's differences are not rounded, but they take the room of 4 bits, as real ones."""
+        return {name: upload.anchor[name] - value for name, value in upload.values.items()}
 
     def hop_of(self, fragment):
         return self.hop_s if syncer_of(fragment, self.count) else 0.0

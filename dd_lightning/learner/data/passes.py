@@ -21,6 +21,11 @@ from dd_lightning.learner.data import seeking
 from dd_lightning.learner.data.seeking import Mark, States
 
 MOST_WRAPPERS = 4  # iterators around a loader's, such as `enumerate`
+SHORTENED = (
+    "this pass has ended {skipped} batches early, because the restarted learner has trained on "
+    "those before. Read the loader with `for`, or keep its passes whole with "
+    "Learner(skip_to=lambda batches: None)"
+)
 
 
 class Place(NamedTuple):
@@ -105,6 +110,8 @@ class Batches:
             batch = next(self._batches)
         except StopIteration:
             self._pass.is_exhausted = True
+            if skipped := self._pass.start.offset:  # `for` ignores the text, and `next()` shows it
+                raise StopIteration(SHORTENED.format(skipped=skipped)) from None
             raise
         self._pass.read += 1
         self._after_batch(self._pass)

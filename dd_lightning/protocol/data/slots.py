@@ -65,6 +65,11 @@ class DataSlots:
         self._queue.pop(join.learner, None)
         if slot >= count:
             self._say_that_it_shares(join.learner, slot)
+        elif _is_reading(join) and join.learner in run.arrivals.generations:
+            run.note(
+                f"learner {join.learner} is back after a newcomer has taken its data slot. It goes "
+                "on where it was, so the batches that both have read are trained twice"
+            )
         return True
 
     def _say_that_it_shares(self, learner: str, slot: int) -> None:

@@ -41,6 +41,8 @@ class Offers:
         """Record that the learner has applied a newer version than it was known to hold."""
         member.versions[fragment] = version
         self.exchanged(member, fragment)
+        if self.run.survivors.has_caught_up(member, fragment):
+            holding.change(member, fragment, Event.MISSED)
 
     def returned(self, member: Member) -> None:
         """Take the versions with which a learner has joined again."""
@@ -83,6 +85,7 @@ class Offers:
         coming_merges = len(run.book.of(fragment)) if member.finals else 0
         if run.survivors.fits(member, fragment, coming_merges):
             return
+        run.survivors.let_catch_up(member, fragment)
         holding.change(member, fragment, Event.RELEASED)
         is_of_use = run.links.adapts and not run.links.is_stale(member, fragment)
         if is_of_use and member.account.pending(fragment):

@@ -196,6 +196,10 @@ class Lineage:
             self._lines[fragment].rivals.add(held[fragment].version)
         return bool(new)
 
+    def let_lead(self, fragment: int, version: Version) -> None:
+        """Let weights on this version of the present start call for a re-anchor."""
+        self._lines[fragment].rivals.add(version)
+
     def outdoes(self, fragment: int, weights: Weights, other: Weights, round_tokens: float) -> bool:
         """Return whether these weights would win a `challenge` once the others were recovered."""
         shared = min(weights.inherited, other.inherited)

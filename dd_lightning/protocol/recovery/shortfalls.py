@@ -316,8 +316,11 @@ class Shortfalls:
             return
         run = self.run
         missing = self._missing(fragment)
-        if missing > (NEAR + 1) * round_tokens(run, run.members.get(claim.learner)):
+        usual = (NEAR + 1) * round_tokens(run, run.members.get(claim.learner))
+        if missing > usual:
             if not is_final and any(self._claim_surplus(member, [fragment]) for member in run.live):
+                return
+            if not is_final and missing - run.survivors.coming(fragment) <= usual:
                 return
             self._name(fragment, claim, missing)
         del self._claims[fragment]

@@ -8,6 +8,9 @@ the same training, the survivor with the richest weights in a recovery merge bec
 other fragment is then merged without its weights, or without weights that are nearly as rich.
 A survivor that returns in the middle is *too late*: unless it is clearly richer than the sources,
 it is left out of the remaining fragments as well, for as long as a source can supply them.
+
+A thin link may have left some of a source's fragments on versions that are too old to be taken. It
+then *catches up*: it adds its own work to their newest version, and uploads that like the others.
 """
 
 from __future__ import annotations
@@ -80,6 +83,7 @@ class Survivors:
         self._sources: dict[str, None] = run.by_learner({})
         self._taken: dict[str, None] = run.by_learner({})  # all that were in a recovery merge
         self._too_late: dict[str, None] = run.by_learner({})
+        self._catching_up: dict[str, set[int]] = run.by_learner({})  # each learner's fragments
 
     @property
     def holds_merges(self) -> bool:
@@ -124,6 +128,50 @@ class Survivors:
             for fragment in remaining
         )
 
+    def _supplies_the_model(self, member: Member) -> bool:
+        """Return whether the learner is a source, or is about to become the first one."""
+        if self._sources:
+            return member.learner in self._sources
+        withheld = holding.withheld_from(member)
+        return any(self.is_needed(member, fragment, self.run.live) for fragment in withheld)
+
+    def _can_catch_up(self, member: Member, fragment: int) -> bool:
+        """Return whether the newest version suits the learner's other fragments better than its own.
+
+        In weights from a file, a learner cannot tell its own work from their version.
+        """
+        run = self.run
+        join = member.join
+        if not run.links.adapts or join.saved or member.finals:
+            return False
+        held = run.lineage.held_by(member, fragment)
+        has_missed_merges = held.version[0] < run.epoch and not self.fits(member, fragment)
+        if not has_missed_merges or run.lineage.is_replaced(fragment, (run.epoch, 0)):
+            return False
+        freshest = max((stated.tokens for stated in join.contents if stated), default=0)
+        newest = run.lineage.contents(fragment).tokens
+        is_long = held.steps >= NEAR * run.config.algorithm.sync_every
+        return is_long and abs(newest - freshest) < freshest - held.inherited
+
+    def let_catch_up(self, member: Member, fragment: int) -> None:
+        """Decide whether a learner keeps its work on an outdated version, which it must give up."""
+        if self._can_catch_up(member, fragment) and self._supplies_the_model(member):
+            self._catching_up.setdefault(member.learner, set()).add(fragment)
+
+    def catches_up(self, member: Member, fragment: int) -> bool:
+        """Return whether the learner is to keep its work when it applies the fragment."""
+        return fragment in self._catching_up.get(member.learner, ())
+
+    def has_caught_up(self, member: Member, fragment: int) -> bool:
+        """Take note of an applied version. Returns whether the recovery is to take the result."""
+        if not self.catches_up(member, fragment):
+            return False
+        self._catching_up[member.learner].remove(fragment)
+        if not self._supplies_the_model(member):
+            return False
+        self.run.lineage.let_lead(fragment, member.versions[fragment])
+        return True
+
     def in_time(self, members: Sequence[Member], fragment: int) -> Sequence[Member]:
         """Return these learners without those that are too late, unless the quorum needs them."""
         others = [member for member in members if not self.is_too_late(member, fragment)]
@@ -143,8 +191,12 @@ class Survivors:
         run = self.run
         if not run.lineage.is_replaced(fragment, (run.epoch, 0)) or held.version[0] == run.epoch:
             return False
-        coming = max((self.since_version(peer, fragment) for peer in run.live), default=0)
-        return held.tokens <= run.lineage.contents(fragment).tokens + coming + round_tokens(run)
+        soon = run.lineage.contents(fragment).tokens + self.coming(fragment)
+        return held.tokens <= soon + round_tokens(run)
+
+    def coming(self, fragment: int) -> int:
+        """Return the most tokens that a learner has trained since its part in the last merge."""
+        return max((self.since_version(peer, fragment) for peer in self.run.live), default=0)
 
     def since_version(self, member: Member, fragment: int) -> int:
         """Return the learner's tokens since its upload to the newest version; 0 without one."""
@@ -210,6 +262,8 @@ class Survivors:
 
         A finished learner stands in for a source of the same start, since no later round would.
         """
+        if member.learner in self._sources and self.catches_up(member, fragment):
+            return not member.finals
         if member.released or not self.carries(member, fragment):
             return False
         lineage = self.run.lineage
@@ -225,6 +279,7 @@ class Survivors:
         """
         run = self.run
         if has_returned:
+            self._catching_up.pop(member.learner, None)
             self._too_late.pop(member.learner, None)
             if self._comes_too_late(member):
                 self._too_late[member.learner] = None
@@ -233,7 +288,7 @@ class Survivors:
         by_start = defaultdict[int, dict[int, Weights]](dict)
         for fragment in holding.withheld_from(member):
             weights = run.lineage.held_by(member, fragment)
-            if member.join.versions[fragment : fragment + 1] == (weights.version,):
+            if holding.is_as_joined(member, fragment) and not self._can_catch_up(member, fragment):
                 by_start[weights.version[0]][fragment] = weights
         is_late = not all(self.fits(member, fragment) for fragment in by_start[run.epoch])
         if not (is_late and run.config.algorithm.shares_clock):

@@ -346,6 +346,16 @@ def test_a_loop_that_needs_whole_passes_gets_them(new_run, read, saves_at):
     assert train(LOADERS["in order"], 15, disk, read=read) == before
 
 
+def test_a_counted_next_in_a_shortened_first_pass_is_told_how_to_keep_it_whole(new_run):
+    new_run()
+    train(LOADERS["in order"], 4, read=by_count)
+    with pytest.raises(RuntimeError) as raised:  # of the generator around `next`
+        train(LOADERS["in order"], BATCHES, read=by_count)
+    assert "4 batches early" in str(raised.value.__cause__)
+    after = train(LOADERS["in order"], BATCHES, read=by_count, skip_to=lambda batches: None)
+    assert list(itertools.chain(*after)) == list(ROWS)
+
+
 @pytest.mark.parametrize("read", [itertools.cycle, wrapped_cycle])
 def test_a_pass_that_is_repeated_for_ever_is_whole(new_run, read):
     new_run()

@@ -26,3 +26,15 @@ def test_a_learner_that_an_earlier_start_has_admitted_keeps_its_data_and_is_name
     core.join("7", generation=1, data_slot=0)  # it had not loaded the weights yet
     assert core.sent("7", msg.Welcome)[-1].data_slot == 0
     assert "repeats that of slot 0" in str(core.warnings)
+
+
+def test_a_learner_that_gets_its_slot_back_from_a_newcomer_is_said_to_repeat_its_batches():
+    core = ScriptedCore(2, max_learners=2).started("0", "1")
+    core.core.disconnected("1", core.now)
+    core.advance(core.config.timeouts.rejoin + 1, beats=("0",))
+    core.join("7")
+    assert core.sent("7", msg.Welcome)[-1].data_slot == 1
+    core.core.disconnected("7", core.now)
+    core.join("1", session="again", number=2, generation=1, data_slot=1)
+    assert core.sent("again", msg.Welcome)[-1].data_slot == 1
+    assert "trained twice" in str(core.events("note"))

@@ -84,6 +84,22 @@ def test_a_thin_survivor_is_recovered_in_all_fragments(link, crash_s, steps):
     assert [row["contributors"] for row in reanchors(churn)] == [["1003"]] * 12
 
 
+@pytest.mark.parametrize("crash_s", [125, 140])
+def test_a_thin_survivor_brings_its_work_also_on_the_fragments_whose_downloads_it_has_missed(
+    crash_s,
+):
+    churn = Churn([GOOD, THIN], checkpoint_every_s=10)
+    churn.plan_event(40, "sleep", 1, 75)
+    churn.run(crash_s)
+    held = [number for _, number in churn.sites[1].life.core.join_state().versions]
+    assert max(held) - min(held) > 4
+    churn.restart_syncer(0, 90)
+    churn.replace_machine(0, 100)
+    churn.run().check()
+    # Without that work, a fragment lacks the 90 steps of the outage.
+    assert min(churn.syncer.worth) > 0.9 * churn.steps and not churn.said(SAYS_LOSS)
+
+
 def test_a_second_crash_during_the_recovery_loses_nothing():
     churn = crashed([GOOD, THIN], 400).run(240)
     assert 0 < len(churn.syncer.core.run.reanchor) < 12
