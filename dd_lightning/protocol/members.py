@@ -183,6 +183,7 @@ class Member:
     finals: dict[int, Final] = field(default_factory=dict)
     handed_in_s: float = 0.0  # when it did its last step, or handed in one more fragment since
     has_waited: bool = False  # for room, half of `timeouts.flush` long
+    is_back_in_time: bool = False  # it has returned before all its fragments were stale
     told_to_finish: str = ""  # and why
     released: bool = False
     stats_s: float = 0.0

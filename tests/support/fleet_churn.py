@@ -94,6 +94,8 @@ class Process(DecodingLife):
         super().deliver(message, payload, now)
         if isinstance(message, msg.Welcome):
             self.rollbacks = message.rollbacks
+            if not (self.machine.first_epoch or message.resumes):
+                self.machine.first_epoch = message.epoch
             if self.machine.slot is None:
                 self.machine.slot = message.data_slot
                 self.machine.batch = message.data_position
@@ -133,6 +135,7 @@ class Machine:
     """A learner with a new id. It serves its `life` in the order of `learner/session.py`."""
 
     life: Process
+    first_epoch = 0  # the syncer's start from which it first got its weights
 
     def __init__(self, churn, name, spec):
         self.churn, self.name, self.spec = churn, name, spec
@@ -278,6 +281,8 @@ class Syncers(LinkFleet):
         self.churn.check_checkpoint(saved)
 
     def move(self, action, used):
+        if action.reanchor:
+            self.churn.strict.replaces(action.fragment)
         living = {life.incarnation for life in self.lives if life.alive}
         is_of_the_dead = any(held.incarnation not in living for held in used)
         with self.churn.strict.regaining() if is_of_the_dead else contextlib.nullcontext():
@@ -311,6 +316,7 @@ class Churn:
     """A run with a site for each of `links`: the seconds that a fragment in 4 bits takes there."""
 
     syncer_type = Syncers
+    adds_up = False  # whether a merge holds the sum of its contributors' work, and not the mean
     budget = None
     more_steps = 0  # with which the finished run is resumed
     step = 1  # what a step of the run adds to a fragment
@@ -361,7 +367,7 @@ class Churn:
     @blow
     def replace_machine(self, site, after_s):
         if (machine := self.sites[site]).is_alive:
-            machine.life.kill(self.now)
+            self.end_machine(machine)
             self.at(self.now + after_s, lambda _: self.start(site, machine.spec))
 
     def change_link(self, site, seconds):
@@ -393,6 +399,8 @@ class Churn:
 
     @blow
     def end_machine(self, machine):
+        if machine.is_alive:
+            self.strict.dies(machine.life)
         machine.life.kill(self.now)
 
     def extend(self, steps):

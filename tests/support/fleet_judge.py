@@ -14,6 +14,7 @@ import torch
 # A fragment that a learner applies overwrites the steps that were made while it travelled, and the
 # weights of a learner may lack one merge. The fragments' last merges can each gain or lose by that.
 USUAL_ROUNDS = 3
+MISSED_ROUNDS = 1.5  # an upload that is late for the grace window loses its round, and a few steps
 OVERTIME = 0.1  # of its schedule, which a learner adds if no syncer tells it that the budget is met
 MARGIN = 1.5  # a late site's weights are taken if they hold so many times the others' new training
 THIN_S = 0.3  # a link that takes longer for a fragment need not get the final weights
@@ -28,11 +29,15 @@ class StrictJudge:
 
     Attributes:
         destroyed: for each fragment, the training whose only copy an event has taken away.
+        undelivered: for each fragment, a machine's own work that can no longer reach it.
+        jitter: for each fragment, the work that was made while it travelled, or has missed a round.
     """
 
     def __init__(self, churn, slowest_s):
         self.churn = churn
         self.destroyed = torch.zeros(churn.syncer.config.algorithm.fragments, dtype=torch.float64)
+        self.undelivered = self.destroyed.clone()
+        self.jitter = self.destroyed.clone()
         self.slowest_s = slowest_s  # of all links so far, for a fragment in 4 bits
         self.last_lump = 0.0  # the most that one merge has added as a fragment passed the budget
         self._may_return = self.destroyed.clone()
@@ -62,10 +67,36 @@ class StrictJudge:
         self._may_return -= saved
         self.destroyed -= saved
 
+    def dies(self, life):
+        """A machine ends, perhaps when only some of the fragments have got its work."""
+        self.undelivered += self._own_work(life.machine)
+
+    def replaces(self, fragment):
+        """A recovery replaces a fragment. What new machines have trained on the old one is void."""
+        for machine in self.churn.sites.values():
+            if machine.is_alive and machine.first_epoch == self.churn.syncer.epoch > 1:
+                self.undelivered[fragment] += self._own_work(machine)[fragment]
+
+    def overwrites(self, machine, fragment, tokens):
+        """A download has overwritten so many of the machine's own tokens."""
+        own_round = machine.spec.tokens * self.churn.sync_every / machine.spec.step_s
+        slowest_s = max(other.spec.step_s for other in self.churn.sites.values())
+        if 0 < tokens <= MISSED_ROUNDS * own_round * slowest_s:
+            self.jitter[fragment] += tokens
+
+    def _own_work(self, machine):
+        """Return the machine's tokens that each fragment lacks, in a toy whose merges add up."""
+        theta = self.churn.syncer.theta
+        if not (self.churn.adds_up and theta and machine.holds_a_model):
+            return torch.zeros_like(self.undelivered)
+        surplus = torch.stack(machine.life.toy.theta) - torch.stack(theta)
+        return (surplus * machine.own.sign()).clamp(min=0).sum(1)
+
     def comes_back(self, life):
         """A cut link works again. The run then owes most of what only that machine holds."""
         churn = self.churn
         is_back = life.alive and not life.has_ended and churn.now >= life.cut_until
+        is_back &= life.machine.rollbacks == churn.rollbacks  # else its weights are undone
         if is_back and life.position < churn.steps - 1 and not churn.syncer.core.progress.end:
             surplus = (sums(life.toy.theta) - self._best_in_reach(without=life)).clamp(min=0)
             returned = torch.minimum(surplus, self._may_return)
@@ -118,7 +149,13 @@ class StrictJudge:
     def _check_fragments(self, held):
         """All hold the same training, unless an event has destroyed more of one than of another."""
         apart = held[:, None] - held[None, :]
-        excused = (self.destroyed[None, :] - self.destroyed[:, None]).clamp(min=0)
+        excused = torch.maximum(
+            self.destroyed[None, :] - self.destroyed[:, None],
+            self.undelivered[None, :] - self.undelivered[:, None],
+        ).clamp(min=0)
+        # By timing, each merge of a fragment overwrites a step more or less than that of another.
+        by_timing = (self.jitter[None, :] - self.jitter[:, None]).clamp(min=0)
+        excused += by_timing.clamp(max=held.mean() / self.churn.sync_every)
         assert (apart - excused).max() <= USUAL_ROUNDS * self.round, (
             f"the fragments hold {held.round().tolist()}; destroyed: {self.destroyed.tolist()}"
         )

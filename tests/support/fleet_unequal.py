@@ -17,6 +17,8 @@ class JudgedSteps(Steps):
     def write(self, fragment, tensors):
         before, machine = self.theta[fragment].clone(), self.life.machine
         super().write(fragment, tensors)
+        own_tokens = (before - self.theta[fragment]) @ machine.own.sign()
+        machine.churn.strict.overwrites(machine, fragment, float(own_tokens))
         if machine.rollbacks_at_start != machine.churn.rollbacks:
             return
         if self.life.gave_up_in not in (None, self.life.fleet.epoch) and not self.life.training:
@@ -87,6 +89,7 @@ class Unequal(Churn):
     """A run with a site for each pair of `sizes`: its tokens in a step, and that step's seconds."""
 
     syncer_type = JudgedSyncers
+    adds_up = True
 
     def __init__(self, sizes, syncers=1, steps=300, seed=0, parameters=10**7, **config):
         self.sizes = sizes

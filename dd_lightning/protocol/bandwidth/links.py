@@ -18,6 +18,7 @@ from statistics import fmean, median_low
 from typing import Any, Protocol
 
 from dd_lightning.algorithm import MovingAverage
+from dd_lightning.protocol import holding
 from dd_lightning.protocol.bandwidth.link_plan import (
     FULL,
     FULL_BITS,
@@ -46,6 +47,8 @@ FIRST_WINDOW_BYTES = 14_600  # so much TCP sends at once, without a slow start
 IDLE_S = 0.2  # Linux's least retransmission timeout: after a longer pause, TCP may start anew
 FADE = 0.99  # of a link's margin stays with each upload that does not need it
 ALIKE = 2.0  # links whose speeds differ by less than this factor wait for each other
+# Fragments take turns, so one may have missed a merge more than another, and be in its next one.
+MERGES_APART = 2
 RETRY_CYCLES = 16  # merges of each fragment, after which a doubtful measurement is made anew
 LEAST_CODED = 1 << 20  # elements; the time to encode fewer only tells how busy a machine is
 MOST_NOTES = 6  # about one learner's link; the tape and the status have every change
@@ -395,12 +398,16 @@ class Links:
         link.rests_until_s = max(link.rests_until_s, now + min(by_s + link.up.turn_s, self.cycle_s))
 
     def is_stale(self, member: Member, fragment: int) -> bool:
-        """Whether the learner trains on so old a version that its work would do harm."""
+        """Whether the learner trains on so old a version that its work would do harm.
+
+        The work with which a learner returns is judged as a whole, so that all fragments get it.
+        """
         epoch, held = member.versions[fragment]
         run = self.run
-        return (
-            epoch != run.epoch or run.versions[fragment][1] - held > run.config.algorithm.max_stale
-        )
+        most = run.config.algorithm.max_stale
+        if member.is_back_in_time and holding.is_as_joined(member, fragment):
+            most += MERGES_APART
+        return epoch != run.epoch or run.versions[fragment][1] - held > most
 
     # ------------------------------------------------------------------ checkpoints
 

@@ -107,11 +107,12 @@ def upload_bits(run: RunState, member: Member, fragment: int) -> int:
 
 
 def _skips(run: RunState, member: Member, fragment: int, number: int, now: float) -> bool:
-    """Whether a learner with a thin link sits this round out."""
+    """Whether a learner sits this round out: its work is stale, or its link is thin."""
     link = run.links.of(member)
+    is_stale = run.links.is_stale(member, fragment)
     if not link.part.takes_turns:
-        return False
-    if run.links.is_stale(member, fragment):
+        return is_stale and bool(upload_bits(run, member, fragment))
+    if is_stale:
         return True
     applied = member.versions[fragment]
     newest = run.versions[fragment]

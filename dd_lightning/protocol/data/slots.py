@@ -63,9 +63,13 @@ class DataSlots:
         run.arrivals.slots[join.learner] = slot
         self._promised.pop(join.learner, None)
         self._queue.pop(join.learner, None)
+        # The run may have forgotten this learner, or the other reader may have had an earlier start.
+        had_another_reader = (
+            slot in run.positions.confirmed or join.learner in run.arrivals.generations
+        )
         if slot >= count:
             self._say_that_it_shares(join.learner, slot)
-        elif _is_reading(join) and join.learner in run.arrivals.generations:
+        elif _is_reading(join) and had_another_reader:
             run.note(
                 f"learner {join.learner} is back after a newcomer has taken its data slot. It goes "
                 "on where it was, so the batches that both have read are trained twice"

@@ -52,6 +52,9 @@ class Offers:
                 holding.change(member, fragment, Event.MISSED)
             elif held > newest or fragment in run.fragments.reanchor:
                 holding.change(member, fragment, Event.RETURNED)
+        member.is_back_in_time = not all(
+            run.links.is_stale(member, fragment) for fragment in range(len(run.versions))
+        )
         run.survivors.weigh(member, has_returned=True)
         for fragment in holding.withheld_from(member) if run.initialized else ():
             self._release_late(member, fragment)

@@ -160,7 +160,14 @@ class Lineage:
         line = self._lines[fragment]
         if self._continues(fragment, weights):  # an outer step on so much work would overshoot
             return weights.inherited > line.tokens or weights.steps >= NEAR * self._sync_every
-        return weights.version in line.rivals and weights.tokens > line.tokens
+        return self._is_rival(line, weights.version) and weights.tokens > line.tokens
+
+    def _is_rival(self, line: _Line, version: Version) -> bool:
+        """After its join, a learner may still apply a version that an earlier syncer had sent."""
+        start, _ = version
+        if start == self._epoch:
+            return version in line.rivals
+        return any(rival[0] == start and rival <= version for rival in line.rivals)
 
     def is_chosen(self, weights: Weights) -> bool:
         """Return whether other fragments were recovered from weights of the same earlier start.
@@ -255,7 +262,7 @@ class Lineage:
         given = list(map(self._uploaded, uploads))
         admitted = tuple(self.admits(fragment, held) for held in given)
         leaders = [held for held in given if self.leads(fragment, held)]
-        if best := max(leaders, key=lambda held: (held.tokens, held.version), default=None):
+        if best := self._best(fragment, leaders):
             takes = tuple(self._goes_with(best, upload) for upload in uploads)
             own = list(zip((held.own for held in given), takes, admitted, strict=True))
             brought = sum(tokens for tokens, is_taken, _ in own if is_taken)
@@ -267,6 +274,15 @@ class Lineage:
                 return Next(number, number, best, takes, not self._continues(fragment, best))
         floor = max(line.oldest[1], line.newest[1] - MOST_LAG)
         return Next(line.newest[1] + 1, floor, None, admitted)
+
+    def _best(self, fragment: int, leaders: Sequence[Weights]) -> Weights | None:
+        """Return the richest of these weights. Those of the start from which other fragments were
+        recovered give way only to clearly richer ones, so that the model is of one line."""
+        ranked = sorted(leaders, key=lambda held: (held.tokens, held.version), reverse=True)
+        chosen = next(filter(self.is_chosen, ranked), None)
+        if chosen is not None and not self.outdoes(fragment, ranked[0], chosen, round_tokens=0):
+            return chosen
+        return next(iter(ranked), None)
 
     def _goes_with(self, best: Weights, upload: Contribution) -> bool:
         """Return whether a re-anchor averages this contribution with the leading weights.

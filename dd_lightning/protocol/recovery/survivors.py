@@ -103,10 +103,8 @@ class Survivors:
         return self._leads(member, fragment) and bool(self._held_by_sources(fragment))
 
     def _held_by_sources(self, fragment: int) -> list[Weights]:
-        """Return the weights that sources have yet to upload for a fragment's first merge."""
+        """Return the weights that sources have yet to upload for a fragment."""
         run = self.run
-        if fragment not in run.lineage.as_restored():
-            return []
         return [
             run.lineage.held_by(member, fragment)
             for member in run.in_state(TRAINING, FINISHING)
@@ -116,7 +114,7 @@ class Survivors:
     def _comes_too_late(self, member: Member) -> bool:
         """Return whether a returning learner would lose to the sources, were the recovery over."""
         lineage = self.run.lineage
-        remaining = [p for p in lineage.as_restored() if self._leads(member, p)]
+        remaining = [p for p in holding.withheld_from(member) if self._leads(member, p)]
         if member.learner in self._taken or not remaining:
             return False
         tokens = round_tokens(self.run, member)
@@ -136,22 +134,26 @@ class Survivors:
         return any(self.is_needed(member, fragment, self.run.live) for fragment in withheld)
 
     def _can_catch_up(self, member: Member, fragment: int) -> bool:
-        """Return whether the newest version suits the learner's other fragments better than its own.
+        """Return whether its work on the newest version would come nearest to its other fragments.
 
         In weights from a file, a learner cannot tell its own work from their version.
         """
         run = self.run
-        join = member.join
-        if not run.links.adapts or join.saved or member.finals:
+        if not run.links.adapts or member.join.saved or member.finals or not member.join.versions:
             return False
         held = run.lineage.held_by(member, fragment)
         has_missed_merges = held.version[0] < run.epoch and not self.fits(member, fragment)
         if not has_missed_merges or run.lineage.is_replaced(fragment, (run.epoch, 0)):
             return False
-        freshest = max((stated.tokens for stated in join.contents if stated), default=0)
-        newest = run.lineage.contents(fragment).tokens
-        is_long = held.steps >= NEAR * run.config.algorithm.sync_every
-        return is_long and abs(newest - freshest) < freshest - held.inherited
+        # This counts steps, and not tokens: a missed merge may hold a peer's work of the same time.
+        sync_every = run.config.algorithm.sync_every
+        reached = [
+            number * sync_every + member.work(index)[0]
+            for index, (_, number) in enumerate(member.join.versions)
+        ]
+        caught_up = run.versions[fragment][1] * sync_every + held.steps
+        is_nearer = abs(caught_up - max(reached)) < max(reached) - reached[fragment]
+        return is_nearer and held.steps >= NEAR * sync_every
 
     def let_catch_up(self, member: Member, fragment: int) -> None:
         """Decide whether a learner keeps its work on an outdated version, which it must give up."""
@@ -243,6 +245,25 @@ class Survivors:
         for upload in uploads:
             self._taken[upload.learner] = None
             self._too_late.pop(upload.learner, None)
+
+    def awaits_last_work(self, fragment: int) -> bool:
+        """Return whether a finished learner, which other fragments have taken, is about to upload.
+
+        No round asks such a learner, so one that opened now would go without it.
+        """
+        book = self.run.book
+        for member in self.run.in_state(FINISHING):
+            final = member.finals.get(fragment)
+            if member.learner not in self._taken or member.released or not final or final.done:
+                continue
+            has_come = member.learner in book.final_inbox.get(fragment, {})
+            # Its room may be full of later fragments, which are merged only after this one.
+            is_blocked = final.waits and any(
+                member.learner in held for held in book.final_inbox.values()
+            )
+            if self.carries(member, fragment) and not (has_come or is_blocked):
+                return True
+        return False
 
     def lacks_source(self, fragment: int, uploads: Sequence[Contribution]) -> bool:
         """Return whether a merge of these uploads would leave a recovery half done."""

@@ -54,6 +54,17 @@ def test_no_merge_that_is_under_way_overwrites_it(missed, moment):
     assert merged_soon(fleet, "1", missed * SYNC_EVERY) == {0, 1}
 
 
+@pytest.mark.parametrize("seconds", range(17 * SYNC_EVERY, 22 * SYNC_EVERY, 2))
+def test_at_the_limit_of_max_stale_it_enters_all_fragments_or_none(seconds):
+    fleet = cut_off(10, 10)
+    fleet.advance(seconds)
+    bring_back(fleet, "1", lambda run: True)
+    merged = merged_soon(fleet, "1", 17 * SYNC_EVERY)
+    missed = seconds / SYNC_EVERY  # a fragment has missed up to one merge more or less
+    assert merged == {0, 1} or (not merged and missed > 19)
+    assert not merged or missed < 21.5
+
+
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_it_is_neither_lost_nor_waited_for_when_a_larger_learner_replaces_the_model(moment):
     fleet = cut_off(10, 5, 100)
