@@ -78,14 +78,13 @@ TITLES = {
     ALONE: "one machine",
     "ddp": "DDP",
 }
-OPTIONAL = ("diloco",)  # the pages leave it out while it has no stored run
 TRIALS: dict[str, Mapping[str, Overrides]] = {
     "learners": {"the defaults": FAR | {RATE: 0.004}},
-    "diloco": {"H 30": _diloco(30, 900_000, 1230)},
+    "diloco": {"H 30": _diloco(30, 900_000, 1230), "H 60": _diloco(60, 1_100_000, 1500)},
     ALONE: {"no preemption": {**TIMED, **nanogpt.METHODS[ALONE].settings, RATE: 0.004}},
     "ddp": {
         f"{accumulation} batches a step, rate {rate}": _ddp(accumulation, rate)
-        for accumulation, rate in ((2, 0.016), (8, 0.016), (16, 0.016))
+        for accumulation, rate in ((2, 0.016), (8, 0.016), (16, 0.016), (8, 0.032))
     },
 }
 
@@ -111,8 +110,6 @@ def headline(runs: StoredRuns, seeds: Sequence[int]) -> str:
     rows = []
     for method, title in TITLES.items():
         found = pd.DataFrame(best_runs(runs, method, seeds), columns=["loss", "seconds"])
-        if found.empty and method in OPTIONAL:
-            continue
         longer = found.seconds.max() / SECONDS
         row = {"method": title, "loss": seeds_cell(found.loss)}
         row["time"] = f"{found.seconds.max():,.0f} s" if len(found) else NOT_RUN

@@ -61,16 +61,15 @@ class Case(NamedTuple):
 
 
 TEXT = replace(tasks.TASKS["text"], steps=480, rate=0.008)
+OFTEN = {"algorithm.sync_every": 6, "algorithm.fragments": 6}  # for many merges in few steps
 CASES = {
     "adamw": Case("AdamW", TEXT, {}),
     "muon": Case("Muon", TEXT, {"task.module.optimizer.kind": "muon"}, is_lengthened=False),
     "large_batch": Case("eight times the batch", replace(TEXT, batch_size=32), {}),
-    "sixteen": Case("sixteen learners", replace(TEXT, steps=708), {"learners": 16}, seeds=1),
-    "captions": Case(
-        "vision-language",
-        replace(tasks.TASKS["captions"], steps=240, rate=0.004),
-        {"algorithm.sync_every": 6, "algorithm.fragments": 6},
+    "sixteen": Case(
+        "sixteen learners", replace(TEXT, steps=360, rate=0.016), OFTEN | {"learners": 16}, seeds=1
     ),
+    "captions": Case("vision-language", replace(tasks.TASKS["captions"], steps=240), OFTEN),
     "fine_tuning": Case(
         "short fine-tuning", replace(tasks.TASKS["lora"], rate=0.001), {}, is_lengthened=False
     ),

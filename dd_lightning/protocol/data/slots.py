@@ -63,7 +63,7 @@ class DataSlots:
         run.arrivals.slots[join.learner] = slot
         self._promised.pop(join.learner, None)
         self._queue.pop(join.learner, None)
-        # The run may have forgotten this learner, or the other reader may have had an earlier start.
+        # The run may have forgotten this learner, or the other reader may be of an earlier start.
         had_another_reader = (
             slot in run.positions.confirmed or join.learner in run.arrivals.generations
         )
