@@ -485,6 +485,8 @@ class RunState:
         if version <= member.on_tape.get(fragment, NOTHING_HELD):
             return
         member.on_tape[fragment] = version
+        if version[0] == self.epoch and self.survivors.catches_up(member, fragment):
+            more["keeps"] = True  # for a replay, since no merge has planned that
         self.write_row(
             "apply",
             learner=member.learner,

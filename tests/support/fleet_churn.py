@@ -83,6 +83,11 @@ class Process(DecodingLife):
         super().make_link(structs.replace(join, skips=True), now)
 
     def deliver(self, message, payload, now):
+        is_stopped = isinstance(message, msg.Released) and self.fleet.resumes_after_s
+        with self.fleet.churn.strict.watching() if is_stopped else contextlib.nullcontext():
+            self.take(message, payload, now)
+
+    def take(self, message, payload, now):
         if take_exact(self.lacking, message):
             self.downloaded[message.fragment] = sum(payload[0].values())
             return

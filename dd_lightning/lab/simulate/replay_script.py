@@ -43,6 +43,7 @@ class TapedApply:
     step: int
     fragment: int
     version: Version
+    keeps: bool = False  # its own work, although the merge has not planned that
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,7 +276,8 @@ class Script:
         key = (life.incarnation, fragment, version)
         if key not in self._applied:  # a join after a restart of the syncer may repeat it
             self._applied.add(key)
-            apply = TapedApply(event["generation"], event["step"], fragment, version)
+            keeps = event.get("keeps", False)
+            apply = TapedApply(event["generation"], event["step"], fragment, version, keeps)
             life.applies.append(apply)
 
     def _on_rounded(self, event: Event) -> None:

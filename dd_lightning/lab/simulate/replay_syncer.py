@@ -151,7 +151,7 @@ class ReplaySyncer:
             merged_upto=merged.get((script.incarnation, apply.fragment)),
             payload=published.payload,
             coarse=name != MAIN,
-            keep=script.learner in plan.keeping,
+            keep=apply.keeps or script.learner in plan.keeping,
             floor=plan.floor,
         )
         if name == ROUNDED:

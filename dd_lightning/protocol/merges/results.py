@@ -143,9 +143,9 @@ class Results:
                 version=list(message.version),
             )
         if message.version > member.versions[message.fragment]:
-            self.rounds.offers.applied(member, message.fragment, message.version)
             done = (message.step, message.fragment, message.version)
             run.record_apply(member, member.generation, done)
+            self.rounds.offers.applied(member, message.fragment, message.version)
         self.rounds.lost_work.holds(
             member, message.fragment, message.odometer, message.tokens, message.cut
         )

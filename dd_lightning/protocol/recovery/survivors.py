@@ -166,7 +166,8 @@ class Survivors:
 
     def has_caught_up(self, member: Member, fragment: int) -> bool:
         """Take note of an applied version. Returns whether the recovery is to take the result."""
-        if not self.catches_up(member, fragment):
+        is_of_this_start = member.versions[fragment][0] == self.run.epoch
+        if not (is_of_this_start and self.catches_up(member, fragment)):
             return False
         self._catching_up[member.learner].remove(fragment)
         if not self._supplies_the_model(member):
