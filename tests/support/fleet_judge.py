@@ -98,7 +98,7 @@ class StrictJudge:
         is_back = life.alive and not life.has_ended and churn.now >= life.cut_until
         is_back &= life.machine.rollbacks == churn.rollbacks  # else its weights are undone
         if is_back and life.position < churn.steps - 1 and not churn.syncer.core.progress.end:
-            surplus = (sums(life.toy.theta) - self._best_in_reach(without=life)).clamp(min=0)
+            surplus = (self._worth(life.toy) - self._best_in_reach(without=life)).clamp(min=0)
             returned = torch.minimum(surplus, self._may_return)
             self._may_return -= returned
             self.destroyed -= returned / MARGIN
@@ -109,14 +109,18 @@ class StrictJudge:
         syncer = churn.syncer
         saves = syncer.saves[: max(1, len(syncer.saves) - syncer.lacks)]
         copies = [syncer.theta] if syncer.syncer_up else [saved["theta"] for saved in saves[-1:]]
-        copies += [
-            machine.life.toy.theta
+        held = [sums(theta) for theta in copies if theta]
+        held += [
+            self._worth(machine.life.toy)
             for machine in churn.sites.values()
             if machine.is_alive and churn.now >= machine.life.cut_until
             if machine.life is not without and machine.holds_a_model
         ]
-        held = [sums(theta) for theta in copies if theta]
         return torch.stack([torch.zeros_like(self.destroyed), *held]).amax(0)
+
+    def _worth(self, toy):
+        """Where merges average, steps that a rebase has put on top of the same ones count once."""
+        return sums(toy.theta) - (0 if self.churn.adds_up else torch.tensor(toy.stacked))
 
     def merged(self, before, after):
         if self.churn.budget and before < self.churn.budget:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.clock.progress import RunProgress
 from dd_lightning.protocol.layout import first_transfer_s
-from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Member
+from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Final, Member
 from dd_lightning.protocol.room import is_small
 from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import Round, RunState, SyncerPlugin
@@ -81,9 +81,11 @@ class LastMerge(SyncerPlugin):
             return False  # most of the last work is worth a wait of less than H steps
         if any(run.survivors.has_trained_on(member, fragment) for fragment in member.finals):
             return False
-        withheld = holding.withheld_from(member)
-        if any(run.survivors.is_needed(member, fragment, members) for fragment in withheld):
-            return False
+        for fragment in holding.withheld_from(member):
+            # A peer that has been left out itself cannot stand in for this learner.
+            peers = [peer for peer in members if not peer.finals.get(fragment, Final()).done]
+            if run.survivors.is_needed(member, fragment, peers):
+                return False
         # a link that has brought nothing yet is not known to be faster
         return links.holds_up(member, [peer for peer in members if any(peer.account.merged)])
 

@@ -84,6 +84,8 @@ class Offers:
         run = self.run
         if not holding.is_withheld(member, fragment) or run.survivors.carries(member, fragment):
             return
+        if run.survivors.is_too_late(member, fragment):  # it is the reserve, if the source fails
+            return
         # A finished learner's weights have to fit after the merges that are under way, too.
         coming_merges = len(run.book.of(fragment)) if member.finals else 0
         if run.survivors.fits(member, fragment, coming_merges):

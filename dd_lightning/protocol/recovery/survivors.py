@@ -151,8 +151,11 @@ class Survivors:
             number * sync_every + member.work(index)[0]
             for index, (_, number) in enumerate(member.join.versions)
         ]
-        caught_up = run.versions[fragment][1] * sync_every + held.steps
-        is_nearer = abs(caught_up - max(reached)) < max(reached) - reached[fragment]
+        newest = run.versions[fragment][1] * sync_every
+        least_tokens = run.lineage.contents(fragment).tokens + NEAR * round_tokens(run, member)
+        # If its weights cannot be taken, a download overwrites them, which may take a few rounds.
+        otherwise = reached[fragment] if held.tokens > least_tokens else newest - NEAR * sync_every
+        is_nearer = abs(newest + held.steps - max(reached)) < max(reached) - otherwise
         return is_nearer and held.steps >= NEAR * sync_every
 
     def let_catch_up(self, member: Member, fragment: int) -> None:
