@@ -282,6 +282,10 @@ class Rounds:
         assert isinstance(header, ContributionHeader)
         if not self._may_enter(held):
             self._drop_outdated(held)
+            if member.learner in round_.bits and not header.bits:
+                # In weights from a file, it cannot tell its own work from their version. Without a
+                # new version it would answer the same way in every round.
+                self.downloads.provide_base(member, round_.fragment)
             self.strike(round_, member.learner, now)
             return
         if self._needs_values(header):

@@ -48,6 +48,7 @@ CASES = {
     "two_bits": Case("2 bits", {"algorithm.codec": "int2"}),
     "one_bit": Case("1 bit", {"algorithm.codec": "int1"}),
     "thin_links": Case("two of the four learners send 1 bit", {"condition": "thin_links"}),
+    "good_links": Case("the other two alone", {"condition": "thin_links", "learners": 2}),
 }
 
 

@@ -8,9 +8,7 @@ the same training, the survivor with the richest weights in a recovery merge bec
 other fragment is then merged without its weights, or without weights that are nearly as rich.
 A survivor that returns in the middle is *too late*: unless it is clearly richer than the sources,
 it is left out of the remaining fragments as well, for as long as a source can supply them.
-
-A thin link may have left some of a source's fragments on versions that are too old to be taken. It
-then *catches up*: it adds its own work to their newest version, and uploads that like the others.
+A source may first have to *catch up* in some fragments (`catching_up.py`).
 """
 
 from __future__ import annotations
@@ -26,6 +24,7 @@ from dd_lightning.protocol.bandwidth.links import Links
 from dd_lightning.protocol.clock.sizes import SizedRun, Sizes
 from dd_lightning.protocol.members import FINISHING, GONE, TRAINING, Member
 from dd_lightning.protocol.messages import Contribution, Join
+from dd_lightning.protocol.recovery.catching_up import can_catch_up
 from dd_lightning.protocol.recovery.lineage import FAR, MARGIN, NEAR, Lineage, Weights
 from dd_lightning.protocol.run_parts import Arrivals, History, Notices
 
@@ -134,29 +133,7 @@ class Survivors:
         return any(self.is_needed(member, fragment, self.run.live) for fragment in withheld)
 
     def _can_catch_up(self, member: Member, fragment: int) -> bool:
-        """Return whether its work on the newest version would come nearest to its other fragments.
-
-        In weights from a file, a learner cannot tell its own work from their version.
-        """
-        run = self.run
-        if not run.links.adapts or member.join.saved or member.finals or not member.join.versions:
-            return False
-        held = run.lineage.held_by(member, fragment)
-        has_missed_merges = held.version[0] < run.epoch and not self.fits(member, fragment)
-        if not has_missed_merges or run.lineage.is_replaced(fragment, (run.epoch, 0)):
-            return False
-        # This counts steps, and not tokens: a missed merge may hold a peer's work of the same time.
-        sync_every = run.config.algorithm.sync_every
-        reached = [
-            number * sync_every + member.work(index)[0]
-            for index, (_, number) in enumerate(member.join.versions)
-        ]
-        newest = run.versions[fragment][1] * sync_every
-        least_tokens = run.lineage.contents(fragment).tokens + NEAR * round_tokens(run, member)
-        # If its weights cannot be taken, a download overwrites them, which may take a few rounds.
-        otherwise = reached[fragment] if held.tokens > least_tokens else newest - NEAR * sync_every
-        is_nearer = abs(newest + held.steps - max(reached)) < max(reached) - otherwise
-        return is_nearer and held.steps >= NEAR * sync_every
+        return can_catch_up(self.run, member, fragment, round_tokens(self.run, member))
 
     def let_catch_up(self, member: Member, fragment: int) -> None:
         """Decide whether a learner keeps its work on an outdated version, which it must give up."""

@@ -1,0 +1,42 @@
+"""Decides which fragments a survivor brings up to date before a recovery takes them.
+
+A thin link may have left some of its fragments on old versions. Taking those would undo merges, and
+overwriting them would lose the outage's training. So the survivor *catches up*: it adds its own
+work to the newest version, and then uploads the result like its other fragments.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.recovery.lineage import NEAR
+
+if TYPE_CHECKING:
+    from dd_lightning.protocol.recovery.survivors import RestartedRun
+
+
+def can_catch_up(run: RestartedRun, member: Member, fragment: int, round_tokens: float) -> bool:
+    """Return whether catching up would bring the fragment nearer to the learner's others."""
+    join = member.join
+    # In weights from a file, a learner cannot tell its own work from their version.
+    if not run.links.adapts or join.saved or member.finals or not join.versions:
+        return False
+    lineage = run.lineage
+    sync_every = run.config.algorithm.sync_every
+    held = lineage.held_by(member, fragment)
+    has_missed_merges = held.version[0] < run.epoch and not lineage.admits(fragment, held)
+    is_recovered = lineage.is_replaced(fragment, (run.epoch, 0))
+    if not has_missed_merges or is_recovered or held.steps < NEAR * sync_every:
+        return False
+    # This counts steps, and not tokens: a missed merge may hold a peer's work of the same time.
+    reached = [
+        number * sync_every + member.work(index)[0]
+        for index, (_, number) in enumerate(join.versions)
+    ]
+    newest = run.versions[fragment][1] * sync_every
+    if held.tokens > lineage.contents(fragment).tokens + NEAR * round_tokens:
+        otherwise = reached[fragment]  # the recovery would take its weights as they are
+    else:
+        otherwise = newest - NEAR * sync_every  # the download would also overwrite later steps
+    return abs(newest + held.steps - max(reached)) < max(reached) - otherwise
