@@ -100,7 +100,7 @@ class Schedule:
             and book.in_flight < self.most_in_flight
             and not (waits_for_quorum and len(training) < run.config.quorum)
             and self._has_room()
-            and not run.survivors.awaits_last_work(fragment)
+            and not run.survivors.holds_round(fragment, now)
         )
 
     @property

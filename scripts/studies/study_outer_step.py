@@ -108,8 +108,8 @@ def seeds_table(
         for title in (SHORTER, DEFAULT):
             rate = case.best_rate(runs, OUTER_STEPS[title])
             found = {
-                seed: runs.loss(case.run(OUTER_STEPS[title], rate, seed))
-                for seed in (seeds[: case.seeds] if rate else ())
+                seed: runs.loss(case.run(OUTER_STEPS[title], rate, seed)) if rate else None
+                for seed in seeds[: case.seeds]
             }
             losses[title] = pd.Series(found, dtype=float).dropna()
         row = {"case": case.title} | {title: seeds_cell(losses[title]) for title in losses}

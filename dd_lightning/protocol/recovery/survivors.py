@@ -22,7 +22,7 @@ from dd_lightning.protocol import holding
 from dd_lightning.protocol.accounts import DataPositions
 from dd_lightning.protocol.bandwidth.links import Links
 from dd_lightning.protocol.clock.sizes import SizedRun, Sizes
-from dd_lightning.protocol.members import FINISHING, GONE, TRAINING, Member
+from dd_lightning.protocol.members import FINISHING, GONE, JOINING, TRAINING, Member
 from dd_lightning.protocol.messages import Contribution, Join
 from dd_lightning.protocol.recovery.catching_up import can_catch_up
 from dd_lightning.protocol.recovery.lineage import FAR, MARGIN, NEAR, Lineage, Weights
@@ -227,24 +227,30 @@ class Survivors:
             self._taken[upload.learner] = None
             self._too_late.pop(upload.learner, None)
 
-    def awaits_last_work(self, fragment: int) -> bool:
-        """Return whether a finished learner, which other fragments have taken, is about to upload.
+    def holds_round(self, fragment: int, now: float) -> bool:
+        """Return whether a round that opened now would miss a survivor that is about to upload.
 
-        No round asks such a learner, so one that opened now would go without it.
+        A round asks only the learners that train: not one that has just returned, or has finished.
         """
-        book = self.run.book
-        for member in self.run.in_state(FINISHING):
-            final = member.finals.get(fragment)
-            if member.learner not in self._taken or member.released or not final or final.done:
-                continue
-            has_come = member.learner in book.final_inbox.get(fragment, {})
-            # Its room may be full of later fragments, which are merged only after this one.
-            is_blocked = final.waits and any(
-                member.learner in held for held in book.final_inbox.values()
-            )
-            if self.carries(member, fragment) and not (has_come or is_blocked):
-                return True
-        return False
+        run = self.run
+        is_joining = not self._sources and any(
+            now < member.joined_s + run.config.timeouts.reanchor and self.carries(member, fragment)
+            for member in run.in_state(JOINING)
+        )
+        return is_joining or any(
+            self._hands_in_soon(member, fragment) for member in run.in_state(FINISHING)
+        )
+
+    def _hands_in_soon(self, member: Member, fragment: int) -> bool:
+        """Return whether a finished learner that other fragments have taken still owes this one."""
+        final = member.finals.get(fragment)
+        if member.learner not in self._taken or member.released or not final or final.done:
+            return False
+        inbox = self.run.book.final_inbox
+        has_come = member.learner in inbox.get(fragment, {})
+        # Its room may be full of later fragments, which are merged only after this one.
+        is_blocked = final.waits and any(member.learner in held for held in inbox.values())
+        return self.carries(member, fragment) and not (has_come or is_blocked)
 
     def lacks_source(self, fragment: int, uploads: Sequence[Contribution]) -> bool:
         """Return whether a merge of these uploads would leave a recovery half done."""
