@@ -47,7 +47,7 @@ ONCE_FAILED = {
     1799700983: "two survivors return at the same moment",
 }
 STILL_FAIL = {
-    1799700281: "a poorer survivor enters the fragments that are recovered before its link is timed",
+    1799700281: "a poorer survivor enters the fragments that are recovered before links are timed",
     1799700452: "after three crashes, the survivor's own fragments hold different training",
     1799700589: "the only survivor dies in the recovery, and thin links spread the other fragments",
     1799700789: "a second crash destroys the record of lost steps, so no warning names them",
