@@ -443,6 +443,7 @@ class Rounds:
         if run.is_held_back(round_):
             return
         if not round_.last and run.survivors.lacks_source(round_.fragment, round_.ordered()):
+            run.survivors.cancelled(round_.fragment)
             self._cancel(round_, now)
             return
         run.book.close(round_, now)

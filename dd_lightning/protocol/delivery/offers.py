@@ -33,6 +33,7 @@ class Offers:
     def holds_nothing(self, member: Member) -> None:
         """Send every fragment to a learner that joins without any, if the run has weights."""
         self.holds(member, [NOTHING_HELD] * len(self.run.versions))
+        self.run.survivors.gives_up_weights(member)
         if self.run.initialized:
             for fragment in range(len(self.run.versions)):
                 self.downloads.require(member, fragment)
@@ -52,6 +53,9 @@ class Offers:
                 holding.change(member, fragment, Event.MISSED)
             elif held > newest or fragment in run.fragments.reanchor:
                 holding.change(member, fragment, Event.RETURNED)
+        for fragment in range(len(run.versions)):
+            if run.survivors.has_caught_up(member, fragment):
+                holding.change(member, fragment, Event.MISSED)
         member.is_back_in_time = not all(
             run.links.is_stale(member, fragment) for fragment in range(len(run.versions))
         )
@@ -219,6 +223,7 @@ class Offers:
         """Send all fragments once the learner waits for them, so that none overtakes the order."""
         if member.reload_served < member.reload_ordered:
             member.reload_served = member.reload_ordered
+            self.run.survivors.gives_up_weights(member)
             for fragment in range(len(self.run.versions)):
                 holding.change(member, fragment, Event.RELEASED)
                 self.downloads.require(member, fragment)

@@ -7,13 +7,23 @@ work to the newest version, and then uploads the result like its other fragments
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.messages import Version
 from dd_lightning.protocol.recovery.lineage import NEAR
 
 if TYPE_CHECKING:
     from dd_lightning.protocol.recovery.survivors import RestartedRun
+
+
+@dataclass(slots=True)
+class CatchUp:
+    """How far one fragment of a survivor has come."""
+
+    version: Version | None = None  # to which it has added its work; None: it has yet to
+    cancelled: int = 0  # rounds that have waited for that in vain
 
 
 def can_catch_up(run: RestartedRun, member: Member, fragment: int, round_tokens: float) -> bool:

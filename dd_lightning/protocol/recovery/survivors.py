@@ -24,7 +24,7 @@ from dd_lightning.protocol.bandwidth.links import Links
 from dd_lightning.protocol.clock.sizes import SizedRun, Sizes
 from dd_lightning.protocol.members import FINISHING, GONE, JOINING, TRAINING, Member
 from dd_lightning.protocol.messages import Contribution, Join
-from dd_lightning.protocol.recovery.catching_up import can_catch_up
+from dd_lightning.protocol.recovery.catching_up import CatchUp, can_catch_up
 from dd_lightning.protocol.recovery.lineage import FAR, MARGIN, NEAR, Lineage, Weights
 from dd_lightning.protocol.run_parts import Arrivals, History, Notices
 
@@ -82,7 +82,7 @@ class Survivors:
         self._sources: dict[str, None] = run.by_learner({})
         self._taken: dict[str, None] = run.by_learner({})  # all that were in a recovery merge
         self._too_late: dict[str, None] = run.by_learner({})
-        self._catching_up: dict[str, set[int]] = run.by_learner({})  # each learner's fragments
+        self._catch_ups: dict[str, dict[int, CatchUp]] = run.by_learner({})  # by fragment
 
     @property
     def holds_merges(self) -> bool:
@@ -138,22 +138,41 @@ class Survivors:
     def let_catch_up(self, member: Member, fragment: int) -> None:
         """Decide whether a learner keeps its work on an outdated version, which it must give up."""
         if self._can_catch_up(member, fragment) and self._supplies_the_model(member):
-            self._catching_up.setdefault(member.learner, set()).add(fragment)
+            self._catch_ups.setdefault(member.learner, {})[fragment] = CatchUp()
 
     def catches_up(self, member: Member, fragment: int) -> bool:
         """Return whether the learner is to keep its work when it applies the fragment."""
-        return fragment in self._catching_up.get(member.learner, ())
+        catch_up = self._catch_ups.get(member.learner, {}).get(fragment)
+        return catch_up is not None and catch_up.version is None
 
     def has_caught_up(self, member: Member, fragment: int) -> bool:
-        """Take note of an applied version. Returns whether the recovery is to take the result."""
-        is_of_this_start = member.versions[fragment][0] == self.run.epoch
-        if not (is_of_this_start and self.catches_up(member, fragment)):
+        """Take note of the version that the learner holds. Returns whether it has added its work to
+        that one, and the recovery is still to take the result."""
+        run = self.run
+        own = self._catch_ups.get(member.learner, {})
+        version = member.versions[fragment]
+        if fragment not in own or version[0] != run.epoch:
             return False
-        self._catching_up[member.learner].remove(fragment)
-        if not self._supplies_the_model(member):
+        is_recovered = run.lineage.is_replaced(fragment, (run.epoch, 0))
+        has_moved_on = own[fragment].version not in (None, version)
+        if is_recovered or has_moved_on or not self._supplies_the_model(member):
+            del own[fragment]
             return False
-        self.run.lineage.let_lead(fragment, member.versions[fragment])
+        own[fragment].version = version
+        run.lineage.let_lead(fragment, version)
         return True
+
+    def gives_up_weights(self, member: Member) -> None:
+        """Note that the learner loads the whole model, and so has no work to add."""
+        self._catch_ups.pop(member.learner, None)
+
+    def cancelled(self, fragment: int) -> None:
+        """Count a round that has lacked its source. No fragment waits for a download for ever."""
+        for own in self._catch_ups.values():
+            if fragment in own and own[fragment].version is None:
+                own[fragment].cancelled += 1
+                if own[fragment].cancelled >= MOST_MISSES:
+                    del own[fragment]
 
     def in_time(self, members: Sequence[Member], fragment: int) -> Sequence[Member]:
         """Return these learners without those that are too late, unless the quorum needs them."""
@@ -234,12 +253,17 @@ class Survivors:
         """
         run = self.run
         is_joining = not self._sources and any(
-            now < member.joined_s + run.config.timeouts.reanchor and self.carries(member, fragment)
+            now < self._first_return_s(member) + run.config.timeouts.reanchor
             for member in run.in_state(JOINING)
+            if self.carries(member, fragment)
         )
         return is_joining or any(
             self._hands_in_soon(member, fragment) for member in run.in_state(FINISHING)
         )
+
+    def _first_return_s(self, member: Member) -> float:
+        """Note and return when the survivor first came back; a link that flaps prolongs no wait."""
+        return self._returned_s.setdefault(member.learner, member.joined_s)
 
     def _hands_in_soon(self, member: Member, fragment: int) -> bool:
         """Return whether a finished learner that other fragments have taken still owes this one."""
@@ -287,7 +311,6 @@ class Survivors:
         """
         run = self.run
         if has_returned:
-            self._catching_up.pop(member.learner, None)
             self._too_late.pop(member.learner, None)
             if self._comes_too_late(member):
                 self._too_late[member.learner] = None
@@ -337,7 +360,7 @@ class Survivors:
         if not survivors:
             return []
         for member in survivors:
-            self._returned_s.setdefault(member.learner, member.joined_s)
+            self._first_return_s(member)
         back = [member for member in run.live if member.state in (TRAINING, FINISHING)]
         awaited = []
         if now < run.arrivals.first_join_s + timeouts.recovery_s:

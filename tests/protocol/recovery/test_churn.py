@@ -84,9 +84,9 @@ def test_a_thin_survivor_is_recovered_in_all_fragments(link, crash_s, steps):
     assert [row["contributors"] for row in reanchors(churn)] == [["1003"]] * 12
 
 
-@pytest.mark.parametrize("crash_s", [125, 140])
+@pytest.mark.parametrize(("crash_s", "cut_s"), [(125, None), (140, None), (125, 222), (125, 250)])
 def test_a_thin_survivor_brings_its_work_also_on_the_fragments_whose_downloads_it_has_missed(
-    crash_s,
+    crash_s, cut_s
 ):
     churn = Churn([GOOD, THIN], checkpoint_every_s=10)
     churn.plan_event(40, "sleep", 1, 75)
@@ -95,6 +95,8 @@ def test_a_thin_survivor_brings_its_work_also_on_the_fragments_whose_downloads_i
     assert max(held) - min(held) > 4
     churn.restart_syncer(0, 90)
     churn.replace_machine(0, 100)
+    if cut_s:
+        churn.plan_event(cut_s, "cut_link", 1, 2)
     churn.run().check()
     # Without that work, a fragment lacks the 90 steps of the outage.
     assert min(churn.syncer.worth) > 0.9 * churn.steps and not churn.said(SAYS_LOSS)
