@@ -8,14 +8,19 @@ work to the newest version, and then uploads the result like its other fragments
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from dd_lightning.protocol.bandwidth.links import LinkedRun, Links
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Version
-from dd_lightning.protocol.recovery.lineage import NEAR
+from dd_lightning.protocol.recovery.lineage import NEAR, Lineage
 
-if TYPE_CHECKING:
-    from dd_lightning.protocol.recovery.survivors import RestartedRun
+
+class RecoveringRun(LinkedRun, Protocol):
+    """What this module uses of the `RunState`."""
+
+    links: Links
+    lineage: Lineage
 
 
 @dataclass(slots=True)
@@ -26,7 +31,7 @@ class CatchUp:
     cancelled: int = 0  # rounds that have waited for that in vain
 
 
-def can_catch_up(run: RestartedRun, member: Member, fragment: int, round_tokens: float) -> bool:
+def can_catch_up(run: RecoveringRun, member: Member, fragment: int, round_tokens: float) -> bool:
     """Return whether catching up would bring the fragment nearer to the learner's others."""
     join = member.join
     # In weights from a file, a learner cannot tell its own work from their version.
