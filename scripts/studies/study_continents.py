@@ -27,6 +27,7 @@ from dd_lightning.lab.report.study import markdown
 RESULTS = nanogpt.RESULTS.with_name("continents_runs.jsonl")
 SEEDS = nanogpt.SEEDS
 SECONDS = 2000
+MOST_SECONDS = 1.2 * SECONDS
 ALL_REDUCE_S = 42  # a rough mean; it varies by run, and is shorter while a site is away
 SITES = 4
 TIMED = nanogpt.RECIPE | {
@@ -90,8 +91,15 @@ TRIALS: dict[str, Mapping[str, Overrides]] = {
 
 
 def trials_of(runs: StoredRuns, method: str) -> pd.Series:
-    """Return the first seed's loss in each of a method's trials, the best first."""
-    losses = {name: runs.loss({**run, "seed": TUNING_SEED}) for name, run in TRIALS[method].items()}
+    """Return the first seed's loss in each trial that has kept to the time, the best first."""
+    tried = {
+        name: runs.figures({**run, "seed": TUNING_SEED}) for name, run in TRIALS[method].items()
+    }
+    losses = {
+        name: run.get("loss")
+        for name, run in tried.items()
+        if run.get("seconds", 0) <= MOST_SECONDS
+    }
     return pd.Series(losses, dtype=float).sort_values()
 
 
