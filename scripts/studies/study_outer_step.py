@@ -3,8 +3,8 @@
 python scripts/studies/study_outer_step.py --text input.txt [--cases muon] [--show] [--publish]
 
 The tasks are those of `study_tasks.py`. Each outer step gets its best inner learning rate on the
-first seed, and also runs at the rate that is best for one machine, with which users begin. Stored
-runs are not made again, so it can be interrupted.
+first seed, within sixteen times the task's. It also runs at the rate that is best for one machine,
+with which users begin. Stored runs are not made again, so it can be interrupted.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Case(NamedTuple):
         trials = tuning.search(
             lambda point: runs.loss(self.run(arm, point["rate"])),
             {"rate": self.task.rate},
-            space={"rate": tasks.RATES},
+            space={"rate": [self.task.rate * 2.0**power for power in range(-4, 5)]},
         )
         return trials[0][1]["rate"] if trials else None
 
