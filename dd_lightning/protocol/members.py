@@ -184,6 +184,7 @@ class Member:
     handed_in_s: float = 0.0  # when it did its last step, or handed in one more fragment since
     has_waited: bool = False  # for room, half of `timeouts.flush` long
     is_back_in_time: bool = False  # it has returned before all its fragments were stale
+    has_missed_recovery: bool = False  # it has returned after some were recovered without it
     told_to_finish: str = ""  # and why
     released: bool = False
     stats_s: float = 0.0

@@ -353,7 +353,7 @@ def test_two_syncers_are_exported_and_rolled_back(release):
 
     newest, initial = exported("shards"), exported("shards", "--step", "0")
     assert newest.keys() == initial.keys() == torch.load("shards.pt").keys()
-    step = read_history(common_files(Path("shards"))[0].parent)[0].step
+    step = max(read_history(file.parent)[0].step for file in common_files(Path("shards")))
     assert main(["rollback", "shards", "--to-step", str(step), "--into", "branch"]) == 0
     assert main(["rollback", "shards", "--to-step", "0"]) == 0
     torch.testing.assert_close(exported("shards"), initial, rtol=0, atol=0)

@@ -405,8 +405,10 @@ class Links:
         epoch, held = member.versions[fragment]
         run = self.run
         most = run.config.algorithm.max_stale
-        if member.is_back_in_time and holding.is_as_joined(member, fragment):
-            most += MERGES_APART
+        if holding.is_as_joined(member, fragment):
+            if member.has_missed_recovery:
+                return True
+            most += MERGES_APART * member.is_back_in_time
         return epoch != run.epoch or run.versions[fragment][1] - held > most
 
     # ------------------------------------------------------------------ checkpoints

@@ -157,6 +157,13 @@ class Sizes:
             return tokens / steps
         return known.batch if known else self.batch
 
+    def slowness_of(self, learner: str) -> float | None:
+        """Return how many steps the quickest learner makes in one of this one; None if unknown."""
+        steps_per_s = {
+            name: size.tokens_per_s / size.batch for name, size in self._expected.items()
+        }
+        return max(steps_per_s.values()) / steps_per_s[learner] if learner in steps_per_s else None
+
     def worth(self, tokens: float) -> float:
         """Return how far a step with so many tokens moves the run."""
         return tokens / self.batch if tokens < SMALL * self.batch else 1.0

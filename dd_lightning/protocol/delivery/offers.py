@@ -60,6 +60,7 @@ class Offers:
             run.links.is_stale(member, fragment) for fragment in range(len(run.versions))
         )
         run.survivors.weigh(member, has_returned=True)
+        member.has_missed_recovery = run.survivors.has_missed_recovery(member)
         for fragment in holding.withheld_from(member) if run.initialized else ():
             self._release_late(member, fragment)
 

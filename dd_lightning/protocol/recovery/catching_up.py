@@ -42,13 +42,12 @@ def can_catch_up(run: RecoveringRun, member: Member, fragment: int, round_tokens
     held = lineage.held_by(member, fragment)
     has_missed_merges = held.version[0] < run.epoch and not lineage.admits(fragment, held)
     is_recovered = lineage.is_replaced(fragment, (run.epoch, 0))
-    if not has_missed_merges or is_recovered or held.steps < NEAR * sync_every:
+    own = [member.work(index)[0] for index in range(len(join.versions))]
+    # The fragments are judged together, since the learner trains on all until each is recovered.
+    if not has_missed_merges or is_recovered or max(own) < NEAR * sync_every:
         return False
     # This counts steps, and not tokens: a missed merge may hold a peer's work of the same time.
-    reached = [
-        number * sync_every + member.work(index)[0]
-        for index, (_, number) in enumerate(join.versions)
-    ]
+    reached = [number * sync_every + own[index] for index, (_, number) in enumerate(join.versions)]
     newest = run.versions[fragment][1] * sync_every
     if held.tokens > lineage.contents(fragment).tokens + NEAR * round_tokens:
         otherwise = reached[fragment]  # the recovery would take its weights as they are

@@ -16,6 +16,7 @@ from dd_lightning.protocol.messages import BY_STEPS, Join
 from dd_lightning.protocol.recovery.lineage import FAR, NEAR, Weights
 from dd_lightning.protocol.recovery.survivors import RestartedRun, round_tokens
 
+PACE_ERROR = 1.1  # the factor by which a learner's schedule may be quicker than its size explains
 LACKS = (
     "the model lacks the steps from {step} to {reached} in some or all fragments, up to {tokens:,} "
     "tokens: no learner has brought them back to this syncer. Unless one that holds them returns "
@@ -185,12 +186,13 @@ class Shortfalls:
         fragments = range(len(self.run.versions))
         if holder is not None:
             self._count_on(self._claim_surplus(holder, fragments), reached, is_held=True)
-            self._count_on(self._claim_unrecovered(holder), reached, is_held=True)
+            self._count_on(self._claim_unrecovered(holder, reached), reached, is_held=True)
         elif (run.merges or run.history.resumed) and reached - run.progress >= self._usual_steps:
             self._count_on(fragments, reached, is_held=False)
 
-    def _claim_unrecovered(self, holder: Member) -> list[int]:
-        """Claim and return the learner's fragments that hold far fewer steps than its others.
+    def _claim_unrecovered(self, holder: Member, reached: int) -> list[int]:
+        """Claim and return the learner's fragments that hold far fewer steps than its others, or
+        than its schedule has `reached`.
 
         It has such weights if a crash has cut a recovery short. Under a token budget, the run's
         steps do not compare with a learner's, and lost tokens do not count toward the budget.
@@ -206,13 +208,19 @@ class Shortfalls:
         }
         # Only the fewest own steps surely came after the last merge: a thin link keeps older ones.
         furthest = max(merged.values(), default=0) + min(own, default=0)
+        follows = run.config.algorithm.shares_clock and holder.bound == BY_STEPS
+        slowness = run.sizes.slowness_of(holder.learner) if follows else None
+        if slowness and merged:
+            # A slow learner's schedule moves by several steps with each of its own.
+            skipped = round((slowness * PACE_ERROR - 1) * max(own))
+            furthest = max(furthest, reached - skipped)
         usual = FAR * run.config.algorithm.sync_every * run.links.stretch
         found = []
         for fragment, merged_step in merged.items():
             step = merged_step + own[fragment]
             if furthest - max(step, run.lineage.contents(fragment).step) > usual:
                 found.append(fragment)
-                lacking = round((furthest - step) * run.sizes.batch_of(holder))
+                lacking = round((furthest - step) * run.sizes.batch_of(holder) / (slowness or 1))
                 tokens = run.lineage.held_by(holder, fragment).tokens + lacking
                 claim = self._claim(fragment)
                 claim.tokens = max(claim.tokens, tokens)

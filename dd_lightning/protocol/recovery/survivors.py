@@ -212,6 +212,20 @@ class Survivors:
             return False
         return self.since_version(member, fragment) > NEAR * round_tokens(run, member)
 
+    def has_missed_recovery(self, member: Member) -> bool:
+        """Return whether many steps of a returning learner are lost in some fragment, because that
+        was recovered without it. Its other fragments must not bring those steps either."""
+        run = self.run
+        if any(self._leads(member, fragment) for fragment in holding.withheld_from(member)):
+            return False
+        return any(
+            version[0] < run.epoch
+            and run.lineage.is_replaced(fragment, (run.epoch, 0))
+            and (member.account.merged_upto[fragment] or (0, 0))[0] < run.epoch
+            and member.unmerged_steps(fragment) > FAR * run.config.algorithm.sync_every
+            for fragment, version in enumerate(member.versions)
+        )
+
     def carries_any(self, member: Member) -> bool:
         return any(self.carries(member, fragment) for fragment in holding.withheld_from(member))
 

@@ -39,19 +39,19 @@ ONCE_FAILED = {
     1799700158: "a survivor returns while another replaces the model",
     1799700187: "survivors of two starts are about equally rich",
     1799700385: "a late survivor applies a version that the former syncer had sent",
+    1799700452: "one fragment of a survivor has too few steps of its own to catch up",
     1799700573: "the operator stops the run in the middle of a recovery",
     1799700616: "each of two thin survivors would stand in for the other",
     1799700653: "a thin survivor is two merges behind in some fragments",
     1799700683: "a survivor that is too late holds a copy of the model",
+    1799700789: "a second crash destroys the record of lost steps",
     1799700891: "a site resumes from its checkpoint, and nobody else trains",
+    1799700939: "a survivor is cut off after the recovery of one fragment",
     1799700983: "two survivors return at the same moment",
 }
 STILL_FAIL = {
     1799700281: "a poorer survivor enters the fragments that are recovered before links are timed",
-    1799700452: "after three crashes, the survivor's own fragments hold different training",
     1799700589: "the only survivor dies in the recovery, and thin links spread the other fragments",
-    1799700789: "a second crash destroys the record of lost steps, so no warning names them",
-    1799700939: "a survivor is cut off after one fragment, and its later work enters only that one",
 }
 
 

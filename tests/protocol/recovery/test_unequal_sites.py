@@ -263,6 +263,22 @@ def test_drawn_fleets_of_unequal_sites(seed):
     run.run().check()
 
 
+@pytest.mark.parametrize("step_s", [0.3, 3.0])
+def test_a_survivor_with_another_speed_is_not_said_to_lack_steps(step_s):
+    run = Unequal([LARGE, (1000, step_s)], steps=400, parameters=10**9).run(40)
+    run.take_over(200, 10, 0)
+    assert not run.run().check().said(["lacks the steps"])
+
+
+def test_a_site_that_is_cut_off_during_the_recovery_adds_its_later_work_to_all_fragments_or_none():
+    run = Unequal([LARGE, LARGE], steps=300, parameters=10**9).run(20)
+    run.take_over(40, 0, 0)
+    run.run(66).cut_link(1, 120)
+    assert 0 < len(run.syncer.core.run.lineage.as_restored()) < len(run.syncer.theta)
+    held = [weights[1].item() for weights in run.run().syncer.theta]
+    assert max(held) - min(held) < 90 * 1000  # the 120 steps offline are in no fragment alone
+
+
 @pytest.mark.parametrize("is_richer", [False, True])
 def test_a_site_that_returns_during_the_recovery_is_in_all_fragments_or_in_none(is_richer):
     run = Unequal([LARGE, (800, 1.0)], steps=260, parameters=10**9).run(20)
