@@ -133,8 +133,6 @@ class RunEnding:
         """The learner has done its last step."""
         member.handed_in_s = now
         member.finals = {fragment: Final() for fragment in range(len(self.run.versions))}
-        if member.state == JOINING and not member.account.odometer:
-            self.rounds.strike_from_all(member, now)  # without a step it answers final pulls only
         if self.last.was_missed_by(member):
             self._leave_out(member)
             if any(map(member.account.pending, member.finals)):

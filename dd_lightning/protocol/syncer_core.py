@@ -498,7 +498,8 @@ class SyncerCore:
         return member.stepped_s + max(PAUSE_STEPS * (member.steps.value or 0.0), PAUSE_SECONDS)
 
     def _move(self, member: Member, state: str, now: float) -> None:
-        """Change its state. Open rounds no longer wait for a learner that leaves `training`."""
+        """Change its state. Open rounds no longer wait for a learner that leaves `training`, or
+        that finishes right after a join: it may have no work with which to answer them."""
         if member.state == state or (state == PAUSED and member.state != TRAINING):
             return
         left_training = member.state == TRAINING
@@ -513,7 +514,7 @@ class SyncerCore:
             odometer=member.account.odometer,
             first_step_started_s=member.first_step_s,
         )
-        if left_training:
+        if left_training or state == FINISHING:
             self.rounds.strike_from_all(member, now)
 
     def _lose(self, member: Member, cause: str, now: float) -> None:

@@ -215,9 +215,12 @@ def test_a_sweep_is_queued_and_found_again_after_the_launcher_was_killed(tmp_pat
             time.sleep(0.2)
         killed.kill()
         killed.wait()
+        # No job starts meanwhile, so the queue does not depend on how quickly the runs end.
+        cluster.run("scontrol", "update", "PartitionName=all", "State=DOWN")
         subprocess.run([*command, "launcher.wait=false"], env=environment, check=True)
         names = {line.split()[0] for line in cluster.run("squeue", "-h", "-o", "%j").splitlines()}
         assert len(names) >= 4  # several runs are there at once, with jobs of two kinds
+        cluster.run("scontrol", "update", "PartitionName=all", "State=UP")
         subprocess.run(command, env=environment, check=True, timeout=RUN_S)
     ended = [json.loads(file.read_text())["status"] for file in sweep.glob("*/summary.json")]
     assert ended == ["finished"] * 4

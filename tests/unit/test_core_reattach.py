@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.protocol import Progress, Pull, Rejoin
+from dd_lightning.protocol import Finish, Progress, Pull, Rejoin
 from tests.scripted_core import TOKENS, ScriptedCore
 
 pytestmark = pytest.mark.unit
@@ -51,6 +51,21 @@ def test_what_it_has_handed_in_is_not_asked_again(core) -> None:
     core.receive("0", core.contribution("0", 1), payload="x")
     reattach(core)
     assert core.sent("new", Pull) == []
+
+
+@pytest.mark.parametrize("has_work", [False, True])
+def test_if_it_finishes_at_once_the_round_takes_its_work_or_goes_on(core, has_work) -> None:
+    step = core.steps["0"]
+    core.join(
+        "0", session="new", number=2, continues=True, generation=1, step=step,
+        versions=((1, 0), (1, 0)), odometer=TOKENS * step,
+        pending=((step, TOKENS * step) if has_work else (0, 0),) * 2,
+    )  # fmt: skip
+    core.receive("new", Finish(generation=2, step=step, odometer=TOKENS * step))
+    for learner in ("0", "1") if has_work else ("1",):
+        core.receive(core.member(learner).session, core.contribution(learner, 1), payload="x")
+    (merge,) = core.merges
+    assert len(merge.contributions) == 1 + has_work
 
 
 def test_late_bytes_of_the_old_connection_do_nothing(core) -> None:
