@@ -158,7 +158,7 @@ class RunEnding:
         bounds of its own: `timeouts.flush` stands still meanwhile."""
         if member.state != FINISHING or member.released:
             return False
-        if self.last.waits(now) or self.run.survivors.holds_merges:
+        if self.last.waits(now) or self.run.recovery_wait.holds_merges:
             return True
         if not self.last.is_due or self._is_uploading(member):
             return False
@@ -319,7 +319,7 @@ class RunEnding:
         A fragment for which nothing was handed in gets a cancelled round, so that numbers and
         fragment order go on without a gap."""
         run, book = self.run, self.run.book
-        while self._anything_handed_in() and run.initialized and not run.survivors.awaited:
+        while self._anything_handed_in() and run.initialized and not run.recovery_wait.awaited:
             is_quiet, fragment = self._is_quiet(now), book.fragment_of(book.next_round)
             if not (is_quiet or self.rounds.room.is_clogged) or book.busy(fragment):
                 return

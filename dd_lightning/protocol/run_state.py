@@ -50,6 +50,7 @@ from dd_lightning.protocol.pacing import Pacer
 from dd_lightning.protocol.recovery.lineage import Lineage, Weights
 from dd_lightning.protocol.recovery.shortfalls import Shortfalls
 from dd_lightning.protocol.recovery.survivors import Survivors
+from dd_lightning.protocol.recovery.waiting import RecoveryWait
 from dd_lightning.protocol.run_parts import MOST_SAID as MOST_SAID
 from dd_lightning.protocol.run_parts import (
     MOVED,
@@ -428,6 +429,7 @@ class RunState:
         self.history = History()
         self.lineage = Lineage(epoch, config.algorithm.sync_every, ())
         self.sizes, self.survivors, self.shortfalls = Sizes(self), Survivors(self), Shortfalls(self)
+        self.recovery_wait = RecoveryWait(self)
         # what operators see
         self.notices = Notices()
         self.attendance = Attendance(self)

@@ -100,7 +100,7 @@ class Schedule:
             and book.in_flight < self.most_in_flight
             and not (waits_for_quorum and len(training) < run.config.quorum)
             and self._has_room()
-            and not run.survivors.holds_round(fragment, now)
+            and not run.recovery_wait.holds_round(fragment, now)
         )
 
     @property
@@ -135,7 +135,7 @@ class Schedule:
         training = run.training
         if training and self.first_training_s is None:
             self.first_training_s = now
-        if run.survivors.awaited:
+        if run.recovery_wait.awaited:
             return False
         if run.history.restored_training is not None:
             back = {member.learner for member in run.live if member.state != JOINING}

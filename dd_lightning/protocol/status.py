@@ -19,7 +19,7 @@ from dd_lightning.protocol.config import LATE_SHARE
 from dd_lightning.protocol.members import LOST, TRAINING, Member, median_rho, median_step
 from dd_lightning.protocol.messages import Applied, ContributionHeader, RoundKey
 from dd_lightning.protocol.pacing import FEW_LEARNERS
-from dd_lightning.protocol.recovery.survivors import AWAITED
+from dd_lightning.protocol.recovery.waiting import AWAITED
 from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import Round, RunState
 from dd_lightning.protocol.schedule import Schedule
@@ -313,7 +313,7 @@ def run_status(
         "warnings": list(run.notices.warned.values()),
         "problems": _problems(run, is_ending),
         "absent": run.attendance.status(),
-        "awaited": list(run.survivors.awaited),
+        "awaited": list(run.recovery_wait.awaited),
         "rollbacks": run.history.rollbacks,
         "ruined": run.loss_watch.ruined,
         "notes": list(run.notices.notes),

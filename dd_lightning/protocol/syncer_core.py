@@ -338,7 +338,7 @@ class SyncerCore:
             return max(now, pacer.next_s)
         times = self.rounds.deadlines() + self.schedule.deadlines(now) + self.ending.deadlines(now)
         times += self.admission.refused.deadlines() + self.checkpoints.deadlines()
-        times += self.run.survivors.deadlines()
+        times += self.run.recovery_wait.deadlines()
         if self.admission.initial_deadline is not None:
             times.append(self.admission.initial_deadline)
         for plugin in self.run.plugins:
@@ -557,7 +557,7 @@ class SyncerCore:
         run = self.run
         self.progress.review(now)
         self.results.review_applies()
-        run.survivors.review_wait(now)
+        run.recovery_wait.review(now)
         run.clock.update(one for one in run.training if not self.progress.speed.is_ahead(one))
         if self.ending.decided is None:
             if not self.ending.last.is_due:

@@ -58,7 +58,7 @@ class Saving:
     def _awaits_recovery(self, now: float) -> bool:
         """Let a recovery go ahead without absent learners, and return whether it is under way."""
         run = self._checkpoints.run
-        run.survivors.may_wait = False
+        run.recovery_wait.may_wait = False
         if run.merges > self._merges:
             self._merges = run.merges
             self._moved_s = now

@@ -1,4 +1,4 @@
-"""Decides whose weights a recovery merge takes, and for whom it waits.
+"""Decides whose weights a recovery merge takes. `waiting.py` decides for whom it waits.
 
 A *survivor* is a learner that has trained through an outage, and holds those weights in its memory
 or in its own checkpoint. `lineage.py` has the rules by which weights are compared.
@@ -17,25 +17,17 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Protocol
 
-from dd_lightning.errors import some_names
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.accounts import DataPositions
 from dd_lightning.protocol.bandwidth.links import Links
 from dd_lightning.protocol.clock.sizes import SizedRun, Sizes
-from dd_lightning.protocol.members import FINISHING, GONE, JOINING, TRAINING, Member
+from dd_lightning.protocol.members import FINISHING, TRAINING, Member
 from dd_lightning.protocol.messages import Contribution, Join
 from dd_lightning.protocol.recovery.catching_up import CatchUp, can_catch_up
 from dd_lightning.protocol.recovery.lineage import FAR, MARGIN, NEAR, Lineage, Weights
 from dd_lightning.protocol.run_parts import Arrivals, History, Notices
 
 MOST_MISSES = 4  # rounds in a row that wait in vain for a survivor, before it is given up
-AWAITED = "awaited"  # key of the problem
-WAITS = (
-    "the recovery merge waits for {names}, since the learners that are back hold less than half of "
-    "the tokens. They train on meanwhile, for at most timeouts.recovery = {seconds:g} s. If the "
-    "syncer has moved, copy the new site files to their sites. If a site is gone for good, revoke "
-    "its key with `dd-lightning keys revoke`"
-)
 
 
 class RestartedRun(SizedRun, Protocol):
@@ -67,26 +59,21 @@ class Survivors:
     """Knows who holds training that the global weights lack.
 
     Attributes:
-        awaited: the learners for whom the first merge of this start waits.
-        may_wait: False once an operator wants the run saved with those who are back.
         has_new_rival: weights may replace merged work that no checkpoint keeps yet.
         is_keeping: a merge waits for that checkpoint.
     """
 
     def __init__(self, run: RestartedRun) -> None:
         self.run = run
-        self.awaited: list[str] = []
-        self.may_wait = True
         self.has_new_rival = self.is_keeping = False
-        self._returned_s: dict[str, float] = run.by_learner({})  # each survivor's first return
         self._sources: dict[str, None] = run.by_learner({})
         self._taken: dict[str, None] = run.by_learner({})  # all that were in a recovery merge
         self._too_late: dict[str, None] = run.by_learner({})
         self._catch_ups: dict[str, dict[int, CatchUp]] = run.by_learner({})  # by fragment
 
     @property
-    def holds_merges(self) -> bool:
-        return self.is_keeping or bool(self.awaited)
+    def has_source(self) -> bool:
+        return bool(self._sources)
 
     def carries(self, member: Member, fragment: int) -> bool:
         """Return whether the learner's weights are to replace the global fragment."""
@@ -260,26 +247,7 @@ class Survivors:
             self._taken[upload.learner] = None
             self._too_late.pop(upload.learner, None)
 
-    def holds_round(self, fragment: int, now: float) -> bool:
-        """Return whether a round that opened now would miss a survivor that is about to upload.
-
-        A round asks only the learners that train: not one that has just returned, or has finished.
-        """
-        run = self.run
-        is_joining = not self._sources and any(
-            now < self._first_return_s(member) + run.config.timeouts.reanchor
-            for member in run.in_state(JOINING)
-            if self.carries(member, fragment)
-        )
-        return is_joining or any(
-            self._hands_in_soon(member, fragment) for member in run.in_state(FINISHING)
-        )
-
-    def _first_return_s(self, member: Member) -> float:
-        """Note and return when the survivor first came back; a link that flaps prolongs no wait."""
-        return self._returned_s.setdefault(member.learner, member.joined_s)
-
-    def _hands_in_soon(self, member: Member, fragment: int) -> bool:
+    def hands_in_soon(self, member: Member, fragment: int) -> bool:
         """Return whether a finished learner that other fragments have taken still owes this one."""
         final = member.finals.get(fragment)
         if member.learner not in self._taken or member.released or not final or final.done:
@@ -355,56 +323,3 @@ class Survivors:
             > lineage.contents(p).tokens + NEAR * least
             for p, version in enumerate(saved.versions)
         )
-
-    @property
-    def _all_are_back_by_s(self) -> float:
-        """Until when all that trained are awaited. Sites whose files are copied by hand return one
-        by one, so each return begins that wait anew."""
-        last_s = max(self._returned_s.values(), default=self.run.arrivals.first_join_s)
-        return last_s + self.run.config.timeouts.reanchor
-
-    def deadlines(self) -> list[float]:
-        most_by_s = self.run.arrivals.first_join_s + self.run.config.timeouts.recovery_s
-        return [self._all_are_back_by_s, most_by_s] if self.awaited else []
-
-    def _find_awaited(self, now: float) -> list[str]:
-        run = self.run
-        timeouts = run.config.timeouts
-        survivors = [member for member in run.live if member.join.continues]
-        if not survivors:
-            return []
-        for member in survivors:
-            self._first_return_s(member)
-        back = [member for member in run.live if member.state in (TRAINING, FINISHING)]
-        awaited = []
-        if now < run.arrivals.first_join_s + timeouts.recovery_s:
-            awaited = run.sizes.missing(back, timeouts.round)
-        if not awaited and now < self._all_are_back_by_s and self._needs_all(back):
-            left = [member for member in run.members.values() if member.state == GONE]
-            slots = {member.data_slot for member in (*back, *left)}
-            awaited = [size.learner for size in run.sizes.away(slots, timeouts.round)]
-        return awaited
-
-    def _needs_all(self, back: Sequence[Member]) -> bool:
-        """Return whether the first merge would cost those that are not back yet their work."""
-        if {member.state for member in back} == {FINISHING}:
-            return self.run.config.algorithm.shares_clock  # it is the run's last merge then
-        return any(map(self.carries_any, self.run.live))
-
-    def review_wait(self, now: float) -> None:
-        """Bring `awaited` up to date, and tell the operator once the wait is not a short one."""
-        run = self.run
-        timeouts = self.run.config.timeouts
-        before = self.awaited
-        is_early = run.history.resumed and not run.started
-        self.awaited = self._find_awaited(now) if self.may_wait and is_early else []
-        if self.awaited != before:
-            run.end_problem(AWAITED)
-        absent = [
-            learner
-            for learner in self.awaited
-            if learner not in run.members or not run.members[learner].live
-        ]
-        if absent and now >= self._all_are_back_by_s:
-            text = WAITS.format(names=some_names(self.awaited, 8), seconds=timeouts.recovery_s)
-            run.report_problem(AWAITED, text)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 from dd_lightning.protocol.members import LOST, Member
 from dd_lightning.protocol.recovery.survivors import RestartedRun
+from dd_lightning.protocol.recovery.waiting import RecoveryWait
 from dd_lightning.protocol.run_parts import Tokens
 from dd_lightning.protocol.sites.site_states import (
     CRASHED,
@@ -57,6 +58,7 @@ class AttendedRun(RestartedRun, Protocol):
     """What `Attendance` uses of the `RunState` that holds it."""
 
     tokens: Tokens
+    recovery_wait: RecoveryWait
 
     @property
     def is_done(self) -> bool: ...
@@ -225,7 +227,7 @@ class Attendance:
 
     def _is_overdue(self, name: str, is_needed: bool, now: float) -> bool:
         run = self.run
-        if name in run.survivors.awaited:  # that wait has a warning of its own
+        if name in run.recovery_wait.awaited:  # that wait has a warning of its own
             return False
         state, reason = self._absence(name)
         if reason == STOPPED or state == REVOKED:  # the operator knows

@@ -48,6 +48,7 @@ ONCE_FAILED = {
     1799700891: "a site resumes from its checkpoint, and nobody else trains",
     1799700939: "a survivor is cut off after the recovery of one fragment",
     1799700983: "two survivors return at the same moment",
+    1799800031: "a small site has made more merges from an old checkpoint than a survivor holds",
 }
 STILL_FAIL = {
     1799700281: "a poorer survivor enters the fragments that are recovered before links are timed",
