@@ -88,7 +88,8 @@ def test_an_estimate_is_within_a_tenth_of_the_run(overrides, data, tmp_path):
     ):
         assert estimated * steps == pytest.approx(run["bytes"][way], rel=0.1), way
     assert found.bytes_per_step * steps == pytest.approx(sum(run["bytes"].values()), rel=0.1)
+    # The estimate leaves out the profile's jitter, of which even the quickest upload has some.
+    jitter_s = 10e-3 if "network=home" in overrides else 1e-3
     for row in found.learners:
-        # a millisecond: of jitter, and of links within a region
         measured = run["per_learner"][row.learner]["rho"]
-        assert row.rho_s == pytest.approx(measured, rel=0.1, abs=1e-3), row.learner
+        assert row.rho_s == pytest.approx(measured, rel=0.1, abs=jitter_s), row.learner

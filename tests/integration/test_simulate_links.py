@@ -58,6 +58,7 @@ def test_transfer_times_are_the_link_models_own(simulate, monkeypatch):
             continue
         key = flows[row["flow"]]
         path = paths.setdefault(key, model.path("eu_west", key[1]))
+        path.expect(row["bytes"])
         for begin in range(0, row["bytes"], chunk := chunk_bytes(profile.link("eu_west"), key[1])):
             came = path.send(row["began"], min(chunk, row["bytes"] - begin))
         expected_s = came - row["began"]
@@ -65,7 +66,8 @@ def test_transfer_times_are_the_link_models_own(simulate, monkeypatch):
         if "came" in row and row["bytes"] > 10_000:
             assert expected_s > 0.1
             errors.append(abs(row["came"] - row["began"] - expected_s) / expected_s)
-    assert len(errors) > 20 and max(errors) < 0.02 and median(errors) < 0.001, errors
+    # One report of 450 bytes is 0.15 % of a payload.
+    assert len(errors) > 20 and max(errors) < 0.02 and median(errors) < 0.002, errors
 
 
 @pytest.mark.slow
