@@ -123,7 +123,8 @@ def test_every_command_of_the_page(home, sshd, tmp_path):  # noqa: F811
         shutil.copy(new / "run/sites/tokyo.site", world / "tokyo")
         all_train(launcher, new)
         shown = type_in(new, *status).ends_with(0)
-        assert len(re.findall(r"^[01] +running +[\d,]+ +3 ", shown, re.MULTILINE)) == 2, shown
+        assert len(re.findall(r"^[01] +ready +2 +[\d,]+ ", shown, re.MULTILINE)) == 2, shown
+        assert status_of(new / "run")["epoch"] == 3
 
         launcher.process.kill()  # it alone, as by a closed terminal
         until(lambda: status_of(new / "run")["state"] == "moved")
