@@ -462,8 +462,12 @@ class Churn:
 
     @property
     def least_training(self):
-        """Each apply discards the step that was made while the fragment travelled."""
-        return self.steps * (1 - 1 / self.sync_every)
+        """Each apply discards the steps that were made while the fragment travelled.
+
+        That is one step, unless all links are thin. Over a third of a round would be kept.
+        """
+        travelled = max(1, 2 * min(machine.spec.transfer for machine in self.sites.values()))
+        return self.steps * (1 - min(1 / 3, travelled / self.sync_every))
 
     def said(self, words):
         rows = self.syncer.events("warning") + self.syncer.events("note")

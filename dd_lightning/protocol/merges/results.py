@@ -69,7 +69,7 @@ class Results:
                 run.survivors.recovered(used)
             step = max(before.step, run.progress - max(0, age))
             run.lineage.merged(merge, used, step, run.links.stretch)
-            run.shortfalls.merged(fragment, before.tokens, source)
+            run.shortfalls.merged(fragment, before.tokens, source, merge.reanchor)
             run.versions[fragment] = merge.version
             run.fragments.made_by[fragment] = key
             run.fragments.reanchor.discard(fragment)

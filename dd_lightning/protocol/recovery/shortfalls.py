@@ -249,15 +249,17 @@ class Shortfalls:
         else:
             self._repeating[member.learner] = None
 
-    def merged(self, fragment: int, before: int, source: Weights | None) -> None:
+    def merged(self, fragment: int, before: int, source: Weights | None, is_recovery: bool) -> None:
         """Take a merge of a fragment that had `before` tokens.
 
-        For a recovery merge, `source` are the weights that it builds on.
+        For a recovery merge, `source` are the weights that it builds on. It has none if no survivor
+        was left to take part.
         """
-        if source is None:
-            self._recovered.discard(fragment)
-        else:
+        if is_recovery:
             self._recovered.add(fragment)
+        else:
+            self._recovered.discard(fragment)
+        if source is not None:
             source_start, _ = source.version  # the start of the syncer that made these weights
             self._take_rollback(fragment, source_start)
             self._narrow_gap(fragment, self.run.lineage.contents(fragment).tokens - before)

@@ -248,9 +248,13 @@ class Survivors:
             self._too_late.pop(upload.learner, None)
 
     def hands_in_soon(self, member: Member, fragment: int) -> bool:
-        """Return whether a finished learner that other fragments have taken still owes this one."""
+        """Return whether a finished survivor still owes this fragment to the recovery.
+
+        Once that has begun without the survivor, no fragment waits for it.
+        """
         final = member.finals.get(fragment)
-        if member.learner not in self._taken or member.released or not final or final.done:
+        is_left_out = self.has_source and member.learner not in self._taken
+        if is_left_out or member.released or not final or final.done:
             return False
         inbox = self.run.book.final_inbox
         has_come = member.learner in inbox.get(fragment, {})

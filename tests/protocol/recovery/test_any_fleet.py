@@ -49,10 +49,16 @@ ONCE_FAILED = {
     1799700939: "a survivor is cut off after the recovery of one fragment",
     1799700983: "two survivors return at the same moment",
     1799800031: "a small site has made more merges from an old checkpoint than a survivor holds",
+    1799800041: "all links are thin, so each apply discards several steps",
+    1799800075: "the awaited survivor has finished when it returns",
+    1799800080: "a checkpoint is due in a recovery that has lost its survivor",
 }
 STILL_FAIL = {
     1799700281: "a poorer survivor enters the fragments that are recovered before links are timed",
     1799700589: "the only survivor dies in the recovery, and thin links spread the other fragments",
+    1799800038: "a second crash ends a recovery, and the richest survivor returns too late",
+    1799800068: "the syncer crashes while it overwrites a survivor, which then becomes the source",
+    1799800072: "a survivor has added old work of its own to some fragments, and is the source",
 }
 
 
