@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from dd_lightning.learner.loops.trainer_late import needs_epoch_start
 from dd_lightning.learner.loops.trainer_schedules import EpochPlan
 
 
@@ -53,10 +54,19 @@ def save_last(trainer: Any) -> None:
     """Bring the script's `last.ckpt` up to date, as its machine is taken away.
 
     Unlike `save_on_exception`, this leaves no further file, and never stores a spoilt state.
+    Lightning resumes within an epoch without `on_train_epoch_start`. So a script that needs that
+    hook, and saves only at the ends of epochs, keeps its file.
     """
+    loop = trainer.fit_loop
+    epochs = loop.epoch_progress.current
+    if epochs.completed == epochs.started and loop._combined_loader._state_dicts():
+        return  # the state of a loader that has run out would leave the next epoch empty
     for saver in trainer.checkpoint_callbacks:
         keeps_last = getattr(saver, "save_last", None) is True  # a link needs another file
-        if keeps_last and not saver._should_skip_saving_checkpoint(trainer):
+        if not keeps_last or saver._should_skip_saving_checkpoint(trainer):
+            continue
+        saves_within_epochs = saver._every_n_train_steps or saver._train_time_interval
+        if saves_within_epochs or not needs_epoch_start(trainer):
             saver._save_last_checkpoint(trainer, saver._monitor_candidates(trainer))
 
 

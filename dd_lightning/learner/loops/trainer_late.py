@@ -44,6 +44,13 @@ def has_start_hooks(trainer: Any) -> bool:
     return any(_defining(trainer, hook) for hook in START_HOOKS)
 
 
+def needs_epoch_start(trainer: Any) -> bool:
+    """Return whether the script sets something up as each epoch begins. All ranks call it."""
+    kinds = {base.__name__ for callback in trainer.callbacks for base in type(callback).__mro__}
+    needs = "GradientAccumulationScheduler" in kinds or _defining(trainer, "on_train_epoch_start")
+    return bool(trainer.strategy.reduce_boolean_decision(bool(needs), all=False))
+
+
 def start_hook_warnings(trainer: Any) -> list[str]:
     """Return a warning if the script has a hook that sees the global weights."""
     for hook in START_HOOKS:
