@@ -353,12 +353,13 @@ def test_two_syncers_are_exported_and_rolled_back(release):
 
     newest, initial = exported("shards"), exported("shards", "--step", "0")
     assert newest.keys() == initial.keys() == torch.load("shards.pt").keys()
-    step = max(read_history(file.parent)[0].step for file in common_files(Path("shards")))
+    step = read_history(common_files(Path("shards"))[0].parent)[0].step
+    at_step = exported("shards", "--step", str(step))  # another syncer's newest part may be later
     assert main(["rollback", "shards", "--to-step", str(step), "--into", "branch"]) == 0
     assert main(["rollback", "shards", "--to-step", "0"]) == 0
     torch.testing.assert_close(exported("shards"), initial, rtol=0, atol=0)
     shutil.rmtree("shards")
-    torch.testing.assert_close(exported("branch"), newest, rtol=0, atol=0)
+    torch.testing.assert_close(exported("branch"), at_step, rtol=0, atol=0)
 
 
 @since_0_4

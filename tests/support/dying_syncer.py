@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import signal
 import sys
 
 from dd_lightning.syncer import command
+from dd_lightning.syncer.mirror import COPIES
 from dd_lightning.syncer.mirror_store import Store
 
-put, checkpoints = Store.write, itertools.count(1)
+put, written = Store.write, set()
 
 
 def put_half(self, folder, name, blocks):
@@ -19,8 +19,12 @@ def put_half(self, folder, name, blocks):
         yield data[: 3 * len(data) // 4]
         os.kill(os.getpid(), signal.SIGKILL)
 
-    dies = name.endswith(".ckpt") and next(checkpoints) == 2
-    put(self, folder, name, half() if dies else blocks)
+    is_checkpoint = name.endswith(".ckpt")  # or a further syncer's part of one
+    put(self, folder, name, half() if is_checkpoint and "index" in written else blocks)
+    if is_checkpoint:
+        written.add("checkpoint")
+    elif folder == COPIES and written:
+        written.add("index")
 
 
 if __name__ == "__main__":
