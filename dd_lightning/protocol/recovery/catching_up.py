@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from dd_lightning.protocol.bandwidth.links import LinkedRun, Links
+from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Version
 from dd_lightning.protocol.recovery.lineage import NEAR, Lineage
@@ -35,7 +36,8 @@ def can_catch_up(run: RecoveringRun, member: Member, fragment: int, round_tokens
     """Return whether catching up would bring the fragment nearer to the learner's others."""
     join = member.join
     # In weights from a file, a learner cannot tell its own work from their version.
-    if not run.links.adapts or join.saved or member.finals or not join.versions:
+    is_from_file = fragment >= len(join.received) or join.received[fragment] == NOTHING_HELD
+    if not run.links.adapts or is_from_file or member.finals or not join.versions:
         return False
     lineage = run.lineage
     sync_every = run.config.algorithm.sync_every

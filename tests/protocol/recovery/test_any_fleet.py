@@ -52,6 +52,7 @@ ONCE_FAILED = {
     1799800041: "all links are thin, so each apply discards several steps",
     1799800075: "the awaited survivor has finished when it returns",
     1799800080: "a checkpoint is due in a recovery that has lost its survivor",
+    1799900031: "a site that has resumed from its file meets a second restart",
 }
 STILL_FAIL = {
     1799700281: "a poorer survivor enters the fragments that are recovered before links are timed",
