@@ -327,6 +327,7 @@ def test_a_learner_may_be_a_group_of_processes(tmp_path, inner):
             job = JOB | kind | {"learner": "0", "learners": 1, "folder": str(tmp_path / name)}
             learner(job)(str(roles.run))
             end_well(*syncers)
-        merges = sorted(roles.events("merge"), key=lambda row: row["round"])
+        # The last uploads are merged in the order in which they reach their syncers.
+        merges = sorted(roles.events("merge"), key=lambda row: (row["fragment"], row["version"]))
         digests[name] = [row["digest"] for row in merges]
     assert digests["group"] == digests["single"] and len(set(digests["single"])) >= 6
