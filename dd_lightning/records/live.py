@@ -214,8 +214,11 @@ class LearnerTable:
         table = Table(box=None, pad_edge=False, header_style="bold underline")
         for head in heads:
             justify = "right" if ":" in self._forms[head] else "left"
-            width = None if head == ERROR else self._width(head)  # an error gets what is left
-            table.add_column(head, justify=justify, width=width, overflow="fold")
+            least = self._width(head)
+            # An error gets what is left. Older versions of rich add padding to a given width.
+            wraps = head == ERROR or max(map(cell_len, [head, *self._cells[head]])) > least
+            width = least if wraps and head != ERROR else None
+            table.add_column(head, justify=justify, width=width, no_wrap=not wraps, overflow="fold")
         for row in zip(*(self._cells[head] for head in heads), strict=True):
             cells = dict(zip(heads, row, strict=True))
             styles = {"state": STATE_STYLES.get(cells.get("state", ""), ""), ERROR: "red"}
