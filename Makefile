@@ -129,11 +129,12 @@ $(FLOORS)/.installed: pyproject.toml
 	touch $@
 
 # The library is tested with transformers 4 and without datasets. The tasks need transformers 5.
+# The newest pyarrow does not load beside NumPy 1, and does not tell pip so.
 test-floors: $(FLOORS)/.installed
 	$(FLOORS)/bin/python -m pip uninstall --quiet --yes datasets
 	$(FLOORS_INSTALL) transformers==4.57.1
 	$(FLOORS_PYTEST) $(LIBRARY) --deselect $(NEEDS_DATASETS)
-	$(FLOORS_INSTALL) transformers==5.0.0 datasets==4.7.0 botocore
+	$(FLOORS_INSTALL) transformers==5.0.0 datasets==4.7.0 pyarrow==21.0.0 botocore
 	$(FLOORS_PYTEST) $(TASKS) $(NEEDS_DATASETS)
 
 # --- Installing ---

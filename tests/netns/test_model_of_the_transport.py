@@ -24,6 +24,7 @@ def modelled_bit_s(rtt_ms, loss, congestion):
     link = {"rtt_ms": rtt_ms, "mbit_s": MBIT_S, "loss": loss, "tcp": congestion}
     network = {"name": "test", "regions": ["a", "b"], "syncer_region": "b", "links": {"a-b": link}}
     path = LinkModel(WanProfile.from_config(network | {"connections": len(PIECES)})).path("a", "up")
+    path.expect(PAYLOAD_BYTES)
     first_s, *_, last_s = (path.send(0.0, PAYLOAD_BYTES) for _ in range(11))
     return 8 * 10 * PAYLOAD_BYTES / (last_s - first_s)
 
