@@ -183,7 +183,7 @@ def second_stage(tmp_path, **settings):
     return module
 
 
-@pytest.mark.filterwarnings("ignore:Model has `tie_word_embeddings=True`")
+@pytest.mark.filterwarnings("ignore:Model (has|with) `tie_word_embeddings=True`")
 @pytest.mark.parametrize("targets", ["all-linear", ["q_proj", "embed_tokens"]])
 def test_lora_trains_adapters_and_the_projector_and_transformers_loads_both(targets, tmp_path):
     module = second_stage(tmp_path, freeze=["vision"], lora={"r": 2, "target_modules": targets})
