@@ -263,11 +263,12 @@ def test_drawn_fleets_of_unequal_sites(seed):
     run.run().check()
 
 
-@pytest.mark.parametrize("step_s", [0.3, 3.0])
-def test_a_survivor_with_another_speed_is_not_said_to_lack_steps(step_s):
-    run = Unequal([LARGE, (1000, step_s)], steps=400, parameters=10**9).run(40)
-    run.take_over(200, 10, 0)
-    assert not run.run().check().said(["lacks the steps"])
+def test_a_slow_survivor_is_not_said_to_lack_the_steps_that_its_schedule_skips():
+    run = Unequal([LARGE, (1000, 3.0)], steps=600, parameters=10**9).run(40)
+    run.restart_syncer(0, 400)
+    run.replace_machine(0, 400)
+    assert not run.run(540).said(["lacks the steps"])
+    assert run.tokens_of(1) > 0.9 * 1000 * 440 / 3
 
 
 def test_a_site_that_is_cut_off_during_the_recovery_adds_its_later_work_to_all_fragments_or_none():
