@@ -408,7 +408,8 @@ class Links:
         if holding.is_as_joined(member, fragment):
             if member.has_missed_recovery:
                 return True
-            most += MERGES_APART * member.is_back_in_time
+            if member.is_back_in_time:
+                most += MERGES_APART
         return epoch != run.epoch or run.versions[fragment][1] - held > most
 
     # ------------------------------------------------------------------ checkpoints

@@ -43,9 +43,9 @@ def can_catch_up(run: RecoveringRun, member: Member, fragment: int, round_tokens
     sync_every = run.config.algorithm.sync_every
     held = lineage.held_by(member, fragment)
     # A newest version with fewer tokens than the learner's own is of another line.
-    is_poorer = held.inherited <= lineage.contents(fragment).tokens
+    is_on_the_line = held.inherited <= lineage.contents(fragment).tokens
     is_earlier = held.version[0] < run.epoch
-    has_missed_merges = is_earlier and is_poorer and not lineage.admits(fragment, held)
+    has_missed_merges = is_earlier and is_on_the_line and not lineage.admits(fragment, held)
     is_recovered = lineage.is_replaced(fragment, (run.epoch, 0))
     own = [member.work(index)[0] for index in range(len(join.versions))]
     # The fragments are judged together, since the learner trains on all until each is recovered.
