@@ -404,7 +404,8 @@ class Admission:
         """Take what a learner knows of the time after this syncer's checkpoint."""
         run, newest = self.run, map(self.run.lineage.contents, range(len(self.run.versions)))
         pairs = zip(join.contents, newest, strict=False)
-        if not run.started and any(its and its.tokens >= ours.tokens for its, ours in pairs):
+        is_news = not run.started or join.epoch < run.epoch
+        if is_news and any(its and its.tokens >= ours.tokens for its, ours in pairs):
             run.sizes.learn(join.sizes)
         if (join.rollbacks or 0) > run.history.rollbacks and not run.start.rebuilt_ms:
             run.shortfalls.knows_rollback(join)

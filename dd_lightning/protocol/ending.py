@@ -114,6 +114,9 @@ class RunEnding:
         self._tell_stragglers(now)
         self.progress.tell_the_end(now)
         for member in self.run.in_state(FINISHING):
+            if self.run.survivors.is_reserve(member):
+                member.handed_in_s = now
+                continue
             if not member.has_handed_in and self.last.goes_without(member):
                 self._leave_out(member)
                 cause = "busy CPU" if self.run.links.cpu_limit(member) else "thin link"
@@ -133,7 +136,9 @@ class RunEnding:
         """The learner has done its last step."""
         member.handed_in_s = now
         member.finals = {fragment: Final() for fragment in range(len(self.run.versions))}
-        if self.last.was_missed_by(member):
+        survivors = self.run.survivors
+        is_needed = survivors.stands_by(member) or survivors.carries_any(member)
+        if self.last.was_missed_by(member) and not is_needed:
             self._leave_out(member)
             if any(map(member.account.pending, member.finals)):
                 self.run.warn_once(
@@ -159,6 +164,8 @@ class RunEnding:
         if member.state != FINISHING or member.released:
             return False
         if self.last.waits(now) or self.run.recovery_wait.holds_merges:
+            return True
+        if self.run.survivors.is_reserve(member):
             return True
         if not self.last.is_due or self._is_uploading(member):
             return False
@@ -223,6 +230,7 @@ class RunEnding:
             bits = upload_bits(run, member, fragment)
             held = bits or holding.is_pulled_as_held(member, fragment)
             is_kept = bits or self.rounds.kept.will_keep(fragment, member.versions[fragment])
+            is_kept = is_kept or run.survivors.catch_ups.is_due(member, fragment)
             is_kept = is_kept and not run.survivors.carries(member, fragment)
             pull = Pull(
                 generation=member.generation,
@@ -345,6 +353,8 @@ class RunEnding:
         fill its room, as they are merged only after that round: its turn comes again."""
         final = member.finals[fragment]
         if final.done or member.released or self._handed_in(member.learner, fragment):
+            return False
+        if self.run.survivors.is_reserve(member):
             return False
         return not final.waits or self.run.book.in_flight > 0
 
@@ -544,7 +554,7 @@ class RunEnding:
         run = self.run
         if not run.arrivals.ever_joined:
             return self._nobody_came_back(now)
-        if run.live or self.planned.are_awaited(now):
+        if run.live or self.planned.are_awaited(now) or run.recovery_wait.awaited:
             return None
         if run.expects_rejoin(now) or self._awaits_known(now):
             return None

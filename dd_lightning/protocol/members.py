@@ -219,9 +219,16 @@ class Member:
 
     @property
     def is_returning(self) -> bool:
-        """Whether it has come back with its own weights, and still holds some fragment of them."""
-        versions = zip(self.versions, self.join.versions, strict=False)
-        return self.join.continues and any(held == brought for held, brought in versions)
+        """Whether it has come back with its own weights, and still holds some fragment of them, or
+        unmerged work from before its return."""
+        join = self.join
+        since_join = self.account.odometer - join.odometer
+        return join.continues and any(
+            held == brought or self.account.pending(fragment) > since_join
+            for fragment, (held, brought) in enumerate(
+                zip(self.versions, join.versions, strict=False)
+            )
+        )
 
     @property
     def has_handed_in(self) -> bool:

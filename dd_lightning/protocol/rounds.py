@@ -43,6 +43,7 @@ from dd_lightning.protocol.messages import (
 )
 from dd_lightning.protocol.recovery.latecomers import diluting, without_latecomers
 from dd_lightning.protocol.recovery.lineage import OUTDATED, Next
+from dd_lightning.protocol.recovery.sources import choose_sources, next_merge, whom_to_ask
 from dd_lightning.protocol.room import Room
 from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
 from dd_lightning.protocol.safeguards.guard import FAULTS
@@ -88,7 +89,7 @@ class Rounds:
         run, number = self.run, self.run.book.next_round
         run.book.next_round += 1
         fragment = run.book.fragment_of(number)
-        asked = run.survivors.in_time(asked, fragment)
+        asked = whom_to_ask(run, asked, fragment)
         if carriers := [member for member in asked if run.survivors.carries(member, fragment)]:
             run.fragments.reanchor.add(fragment)
             for member in carriers:
@@ -137,6 +138,8 @@ class Rounds:
         for learner in round_.void:  # it has nothing else for this round
             self.strike(round_, learner, now)
         self._strike_those_ahead(round_, now)
+        if not (asked or last):
+            self.close_if_ready(round_, now)
         return round_
 
     def begin(
@@ -163,7 +166,8 @@ class Rounds:
             max(run.config.quorum, min(2, len(learners)) if self.deferred else 1),
             reanchor=fragment in run.fragments.reanchor,
             last=last,
-            degrade=run.config.algorithm.on_lost_quorum == "degrade",
+            degrade=run.config.algorithm.on_lost_quorum == "degrade"
+            or run.survivors.is_remaining(fragment),
             roster=tuple(roster),
             awaiting=set(awaiting),
             clock=run.clock.value,
@@ -313,7 +317,8 @@ class Rounds:
         if header.bits and run.lineage.is_replaced(fragment, header.base):
             is_kept = self.downloads.copies.keeps(member, fragment)
             return is_kept or holding.is_as_joined(member, fragment)
-        return run.lineage.may_enter(held)
+        is_admitted = run.lineage.admits(fragment, run.lineage.uploaded(held))
+        return is_admitted or run.survivors.brings(held)
 
     def _drop_outdated(self, held: Contribution) -> None:
         """Leave out weights that are not on the run's line (`lineage.py`).
@@ -327,6 +332,7 @@ class Rounds:
             self.say_closed(member, header.fragment, header.key)
             if header.fragment in member.finals:
                 self.say_verdict(member, header, OUTDATED)
+                self.downloads.provide_base(member, header.fragment)
 
     def time_answer(
         self, member: Member, asked: SentPull | None, header: ContributionHeader, now: float
@@ -442,8 +448,8 @@ class Rounds:
         run = self.run
         if run.is_held_back(round_):
             return
-        if not round_.last and run.survivors.lacks_source(round_.fragment, round_.ordered()):
-            run.survivors.cancelled(round_.fragment)
+        given = round_.ordered()
+        if not round_.last and run.recovery_wait.misses_source(round_.fragment, given, now):
             self._cancel(round_, now)
             return
         run.book.close(round_, now)
@@ -512,7 +518,7 @@ class Rounds:
         return passed if passed >= 2 * run.links.stretch else run.links.stretch
 
     def _continue_line(self, round_: Round) -> Next:
-        """Leave in the round what `Lineage.next` takes, and note whether that is a re-anchor.
+        """Leave in the round what its merge takes, and note whether that is a re-anchor.
 
         The first merge of a run that has lost its checkpoints is one in any case.
         """
@@ -522,8 +528,9 @@ class Rounds:
                 # Handed in alone, its steps would come on top of the same ones.
                 final.done = final.is_outdone = True
         held = round_.ordered()
-        made = self.run.lineage.next(round_.fragment, held)
-        self.run.lineage.closed(held, made)
+        made = next_merge(self.run, round_.fragment, held)
+        if made.source is not None and self.run.survivors.plan is None:
+            self.run.recovery.begin(choose_sources(self.run, held))
         round_.source = made.source
         round_.reanchor = made.source is not None or (round_.reanchor and made.number == 1)
         for one, is_taken in zip(held, made.takes, strict=True):
@@ -591,7 +598,7 @@ class Rounds:
         if round_.reanchor:
             least_s = max(least_s, first_transfer_s(self.run.elements[round_.fragment]))
             given = [self.run.members[learner] for learner in round_.contributions]
-            if self.run.links.adapts and self.run.survivors.equals(member, round_.fragment, given):
+            if self.run.links.adapts and given and any(self.run.survivors.equals(member, given)):
                 return max(least_s, PATIENCE * usual_s)  # its equal is in, so the wait stays short
             if self.run.survivors.carries(member, round_.fragment):
                 usual_s += self.run.links.of(member).up.seconds(cost(WHOLE_BITS))

@@ -47,6 +47,7 @@ from dd_lightning.protocol.messages import (
 )
 from dd_lightning.protocol.model.meaning import Meaning
 from dd_lightning.protocol.pacing import Pacer
+from dd_lightning.protocol.recovery.course import Course
 from dd_lightning.protocol.recovery.lineage import Lineage, Weights
 from dd_lightning.protocol.recovery.shortfalls import Shortfalls
 from dd_lightning.protocol.recovery.survivors import Survivors
@@ -430,6 +431,7 @@ class RunState:
         self.lineage = Lineage(epoch, config.algorithm.sync_every, ())
         self.sizes, self.survivors, self.shortfalls = Sizes(self), Survivors(self), Shortfalls(self)
         self.recovery_wait = RecoveryWait(self)
+        self.recovery = Course(self)
         # what operators see
         self.notices = Notices()
         self.attendance = Attendance(self)
@@ -487,7 +489,7 @@ class RunState:
         if version <= member.on_tape.get(fragment, NOTHING_HELD):
             return
         member.on_tape[fragment] = version
-        if version[0] == self.epoch and self.survivors.catches_up(member, fragment):
+        if version[0] == self.epoch and self.survivors.catch_ups.is_due(member, fragment):
             more["keeps"] = True  # for a replay, since no merge has planned that
         self.write_row(
             "apply",

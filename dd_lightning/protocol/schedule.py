@@ -11,11 +11,13 @@ import math
 from dd_lightning.algorithm import in_flight_bound
 from dd_lightning.protocol.bandwidth import participation
 from dd_lightning.protocol.bandwidth.head_start import head_start_s
+from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import (
     GONE,
     JOINING,
     PAUSED,
     TRAINING,
+    Member,
     median_rho,
     median_step,
 )
@@ -47,9 +49,16 @@ class Schedule:
         while self._next_is_due(now):
             self.opened_s = now
             participation.plan(self.run, now)
-            self.rounds.open(now, self.run.training)
+            self.rounds.open(now, self._able)
             self._keep_places(now)
             self._set_clocks()
+
+    @property
+    def _able(self) -> list[Member]:
+        """The learners that train, without those who wait for a whole model after a rollback."""
+        return [
+            one for one in self.run.training if not one.reload or max(one.versions) != NOTHING_HELD
+        ]
 
     def _set_clocks(self) -> None:
         """`wait: overlap`: once the schedule has moved on, learners would wait for each round long
@@ -90,7 +99,7 @@ class Schedule:
             run.write_row("start", epoch=run.epoch, training=[m.learner for m in run.training])
         algorithm = run.config.algorithm
         book.skip_lag(run.clock.value, algorithm.overlap if algorithm.wait == "overlap" else 0)
-        training, fragment = run.training, book.fragment_of(book.next_round)
+        training, fragment = self._able, book.fragment_of(book.next_round)
         waits_for_quorum = algorithm.on_lost_quorum == "wait"
         return (
             bool(training)

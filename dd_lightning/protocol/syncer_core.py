@@ -558,6 +558,7 @@ class SyncerCore:
         self.progress.review(now)
         self.results.review_applies()
         run.recovery_wait.review(now)
+        self.rounds.offers.review_recovery()
         run.clock.update(one for one in run.training if not self.progress.speed.is_ahead(one))
         if self.ending.decided is None:
             if not self.ending.last.is_due:

@@ -66,6 +66,9 @@ class Steps(Toy):
         self.stacked[fragment] = max(0.0, after - max(before, self.arrived.get(fragment, after)))
         if life.training and not life.machine.is_reloading:
             life.machine.fall = max(life.machine.fall, before - after)
+            churn = life.machine.churn
+            if not churn.adds_up:  # a merge divides each machine's steps by their number
+                churn.strict.overwrites(life.machine, fragment, before - after, len(churn.sites))
 
 
 class Process(DecodingLife):
@@ -288,7 +291,7 @@ class Syncers(LinkFleet):
     def move(self, action, used):
         if action.reanchor:
             self.churn.strict.replaces(action.fragment)
-        living = {life.incarnation for life in self.lives if life.alive}
+        living = {life.incarnation for life in self.lives if life.alive and not life.has_ended}
         is_of_the_dead = any(held.incarnation not in living for held in used)
         with self.churn.strict.regaining() if is_of_the_dead else contextlib.nullcontext():
             super().move(action, used)
@@ -384,6 +387,7 @@ class Churn:
         """The site's link to any of the syncers is dead, so it leaves them all."""
         life = self.sites[site].life
         self.syncer.cut_life(life, seconds)
+        self.strict.cuts_off(life)
         self.at(self.now + seconds, lambda _: self.strict.comes_back(life))
 
     def sleep(self, site, seconds):
@@ -407,6 +411,19 @@ class Churn:
         if machine.is_alive:
             self.strict.dies(machine.life)
         machine.life.kill(self.now)
+
+    def resume(self):
+        """The operator resumes a run that has failed, and starts the sites that have ended."""
+        syncer = self.syncer
+        if self.is_over:
+            syncer.done, syncer.is_rebuilt = None, False
+            syncer.restart_syncer()
+        for site, machine in self.sites.items():
+            if machine.is_alive:
+                self.at(self.now, machine.life.connect)
+            else:
+                self.start(site, machine.spec)
+        return self
 
     def extend(self, steps):
         """The finished run is resumed with more steps."""

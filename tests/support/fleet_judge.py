@@ -30,6 +30,7 @@ class StrictJudge:
     Attributes:
         destroyed: for each fragment, the training whose only copy an event has taken away.
         undelivered: for each fragment, a machine's own work that can no longer reach it.
+        void: the part of that which new machines had trained before the fragment was recovered.
         jitter: for each fragment, the work that was made while it travelled, or has missed a round.
     """
 
@@ -37,10 +38,16 @@ class StrictJudge:
         self.churn = churn
         self.destroyed = torch.zeros(churn.syncer.config.algorithm.fragments, dtype=torch.float64)
         self.undelivered = self.destroyed.clone()
+        self.void = self.destroyed.clone()
         self.jitter = self.destroyed.clone()
         self.slowest_s = slowest_s  # of all links so far, for a fragment in 4 bits
         self.last_lump = 0.0  # the most that one merge has added as a fragment passed the budget
+        self._regained = (
+            self.destroyed.clone()
+        )  # of `destroyed`, if the run has taken all that came
         self._may_return = self.destroyed.clone()
+        self._replaced_in = {}  # by fragment: the syncer's start in which it was last recovered
+        self._away = set()  # the processes whose links are cut
         self._is_watching = False
 
     # ------------------------------------------------------------------ what the fleet does
@@ -73,16 +80,20 @@ class StrictJudge:
 
     def replaces(self, fragment):
         """A recovery replaces a fragment. What new machines have trained on the old one is void."""
-        for machine in self.churn.sites.values():
-            if machine.is_alive and machine.first_epoch == self.churn.syncer.epoch > 1:
-                self.undelivered[fragment] += self._own_work(machine)[fragment]
+        for machine in self.churn.machines.values():
+            if machine.is_alive and machine.first_epoch > self._replaced_in.get(fragment, 1):
+                void = self._own_work(machine)[fragment]
+                self.undelivered[fragment] += void
+                self.void[fragment] += void
 
-    def overwrites(self, machine, fragment, tokens):
-        """A download has overwritten so many of the machine's own tokens."""
-        own_round = machine.spec.tokens * self.churn.sync_every / machine.spec.step_s
+        self._replaced_in[fragment] = self.churn.syncer.epoch
+
+    def overwrites(self, machine, fragment, tokens, divided_by=1):
+        """A download has overwritten so much of the machine's own work."""
+        own_round = machine.own.sum() * self.churn.sync_every / machine.spec.step_s
         slowest_s = max(other.spec.step_s for other in self.churn.sites.values())
         if 0 < tokens <= MISSED_ROUNDS * own_round * slowest_s:
-            self.jitter[fragment] += tokens
+            self.jitter[fragment] += tokens / divided_by
 
     def _own_work(self, machine):
         """Return the machine's tokens that each fragment lacks, in a toy whose merges add up."""
@@ -92,18 +103,26 @@ class StrictJudge:
         surplus = torch.stack(machine.life.toy.theta) - torch.stack(theta)
         return (surplus * machine.own.sign()).clamp(min=0).sum(1)
 
+    def cuts_off(self, life):
+        self._away.add(life.incarnation)
+
     def comes_back(self, life):
         """A cut link works again. The run then owes most of what only that machine holds."""
         churn = self.churn
-        is_back = life.alive and not life.has_ended and churn.now >= life.cut_until
+        if churn.now < life.cut_until or life.incarnation not in self._away:
+            return
+        without = self._best_in_reach()
+        self._away.remove(life.incarnation)
+        is_back = life.alive and not life.has_ended and life.machine.holds_a_model
         is_back &= life.machine.rollbacks == churn.rollbacks  # else its weights are undone
         if is_back and life.position < churn.steps - 1 and not churn.syncer.core.progress.end:
-            surplus = (self._worth(life.toy) - self._best_in_reach(without=life)).clamp(min=0)
+            surplus = (self._worth(life.toy) - without).clamp(min=0)
             returned = torch.minimum(surplus, self._may_return)
             self._may_return -= returned
             self.destroyed -= returned / MARGIN
+            self._regained += returned - returned / MARGIN
 
-    def _best_in_reach(self, without=None):
+    def _best_in_reach(self):
         """Return the most training of each fragment that a syncer has, or could get at once."""
         churn = self.churn
         syncer = churn.syncer
@@ -112,9 +131,9 @@ class StrictJudge:
         held = [sums(theta) for theta in copies if theta]
         held += [
             self._worth(machine.life.toy)
-            for machine in churn.sites.values()
-            if machine.is_alive and churn.now >= machine.life.cut_until
-            if machine.life is not without and machine.holds_a_model
+            for machine in churn.machines.values()
+            if machine.is_alive and machine.holds_a_model
+            if machine.life.incarnation not in self._away
         ]
         return torch.stack([torch.zeros_like(self.destroyed), *held]).amax(0)
 
@@ -151,12 +170,13 @@ class StrictJudge:
         self._check_sites()
 
     def _check_fragments(self, held):
-        """All hold the same training, unless an event has destroyed more of one than of another."""
+        """All hold the same training, unless an event has destroyed more of one than of another.
+
+        The run may have taken all that a returning machine has brought, or only what it had to.
+        """
         apart = held[:, None] - held[None, :]
-        excused = torch.maximum(
-            self.destroyed[None, :] - self.destroyed[:, None],
-            self.undelivered[None, :] - self.undelivered[:, None],
-        ).clamp(min=0)
+        causes = torch.stack([self.destroyed, self.destroyed - self._regained, self.undelivered])
+        excused = (causes[:, None, :] - causes[:, :, None]).amax(0).clamp(min=0)
         # By timing, each merge of a fragment overwrites a step more or less than that of another.
         by_timing = (self.jitter[None, :] - self.jitter[:, None]).clamp(min=0)
         excused += by_timing.clamp(max=held.mean() / self.churn.sync_every)
@@ -173,9 +193,12 @@ class StrictJudge:
         )
 
     def _check_steps(self, held):
-        """Each step of the schedule is in the model, unless an event has destroyed it."""
+        """Each step of the schedule is in the model, unless an event has destroyed it.
+
+        If it is destroyed in some fragments, the run may go on from a model that lacks it in all.
+        """
         least = self.churn.least_training - USUAL_ROUNDS * self.round
-        assert (held + self.destroyed).min() >= least, (
+        assert held.min() + (self.destroyed + self.void).max() >= least, (
             f"the fragments hold {held.round().tolist()}; destroyed: {self.destroyed.tolist()}"
         )
 

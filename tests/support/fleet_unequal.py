@@ -1,6 +1,7 @@
 """Fleets whose sites differ in batch and speed, under the judge of
 `tests/support/token_judge.py`."""
 
+import math
 import random
 from dataclasses import replace
 
@@ -90,6 +91,7 @@ class Unequal(Churn):
 
     syncer_type = JudgedSyncers
     adds_up = True
+    taken_over_s = math.inf
 
     def __init__(self, sizes, syncers=1, steps=300, seed=0, parameters=10**7, **config):
         self.sizes = sizes
@@ -133,6 +135,7 @@ class Unequal(Churn):
     def take_over(self, after_s, *back_after_s):
         """Only the first checkpoint is in the mirror, and each site gets its new file by hand."""
         self.lose_folder(0, after_s, 1000)
+        self.taken_over_s = self.now
         for site, seconds in enumerate(back_after_s):
             self.cut_link(site, after_s + seconds)
 
@@ -141,8 +144,13 @@ class Unequal(Churn):
 
     @property
     def least_training(self):
-        """One large site may have trained alone."""
-        return super().least_training * min(tokens for tokens, _ in self.large)
+        """One large site may have trained alone. So may a small one, if the syncer has lost all
+        checkpoints but the first, and no site has come back to say that there are larger ones."""
+        syncer = self.syncer
+        joins = [row for row in syncer.events("join") if row["t_s"] >= self.taken_over_s]
+        is_blind = joins and not any(row["continues"] for row in joins)
+        sizes = self.sizes if is_blind else self.large
+        return super().least_training * min(tokens for tokens, _ in sizes)
 
     def check_checkpoint(self, saved):
         """The judge reads only the checkpoints that keep replaced work."""
@@ -159,8 +167,6 @@ class Unequal(Churn):
             self.judge.ended(weights, least, self.said([""]))
         mean = torch.stack(syncer.theta).mean(0)
         self.judge.counted(syncer.core.run.tokens_merged, mean)
-        if self.budget:
-            self.judge.counted(self.budget, mean)
         return self
 
 

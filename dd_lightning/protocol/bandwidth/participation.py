@@ -114,6 +114,8 @@ def _skips(run: RunState, member: Member, fragment: int, number: int, now: float
         return is_stale and bool(upload_bits(run, member, fragment))
     if is_stale:
         return True
+    if run.survivors.has_trained_on(member, fragment):
+        return False
     applied = member.versions[fragment]
     newest = run.versions[fragment]
     if any(applied < version < newest for version in member.outbox.versions(fragment)):

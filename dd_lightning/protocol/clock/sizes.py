@@ -164,6 +164,14 @@ class Sizes:
         }
         return max(steps_per_s.values()) / steps_per_s[learner] if learner in steps_per_s else None
 
+    def run_steps_in_one_of(self, member: Member) -> float:
+        """Return how many steps the whole run makes in one of this learner; 1 if unknown."""
+        size = self._expected.get(member.learner)
+        step_s = (
+            size.batch / size.tokens_per_s if size and size.tokens_per_s else member.steps.value
+        )
+        return step_s / self.step_s if step_s and self.step_s else 1.0
+
     def worth(self, tokens: float) -> float:
         """Return how far a step with so many tokens moves the run."""
         return tokens / self.batch if tokens < SMALL * self.batch else 1.0

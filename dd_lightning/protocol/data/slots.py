@@ -65,7 +65,9 @@ class DataSlots:
         self._queue.pop(join.learner, None)
         # The run may have forgotten this learner, or the other reader may be of an earlier start.
         had_another_reader = (
-            slot in run.positions.confirmed or join.learner in run.arrivals.generations
+            slot in run.positions.confirmed
+            or join.learner in run.arrivals.generations
+            or 0 < join.generation <= run.arrivals.forgotten_generation
         )
         if slot >= count:
             self._say_that_it_shares(join.learner, slot)

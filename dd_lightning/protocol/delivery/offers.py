@@ -59,9 +59,17 @@ class Offers:
         member.is_back_in_time = not all(
             run.links.is_stale(member, fragment) for fragment in range(len(run.versions))
         )
-        run.survivors.weigh(member, has_returned=True)
-        member.has_missed_recovery = run.survivors.has_missed_recovery(member)
-        for fragment in holding.withheld_from(member) if run.initialized else ():
+        run.recovery.returned(member)
+        self._release_all_late(member)
+
+    def review_recovery(self) -> None:
+        """Go on with the learners whose part has changed, as a recovery has begun or ended."""
+        for member in self.run.recovery.review():
+            self._release_all_late(member)
+
+    def _release_all_late(self, member: Member) -> None:
+        member.has_missed_recovery = self.run.recovery.has_missed_recovery(member)
+        for fragment in holding.withheld_from(member) if self.run.initialized else ():
             self._release_late(member, fragment)
 
     def review(self, member: Member, fragment: int) -> None:
@@ -73,6 +81,8 @@ class Offers:
         run = self.run
         self._release_late(member, fragment)
         if run.survivors.carries(member, fragment) or fragment in run.fragments.reanchor:
+            return
+        if run.survivors.stands_by(member):
             return
         is_thin = run.links.part(member).takes_turns
         if is_thin or self.downloads.copies.holds_rounded(member, fragment):
@@ -89,15 +99,16 @@ class Offers:
         run = self.run
         if not holding.is_withheld(member, fragment) or run.survivors.carries(member, fragment):
             return
-        if run.survivors.is_too_late(member, fragment):  # it is the reserve, if the source fails
+        if run.survivors.stands_by(member):
             return
         # A finished learner's weights have to fit after the merges that are under way, too.
         coming_merges = len(run.book.of(fragment)) if member.finals else 0
         if run.survivors.fits(member, fragment, coming_merges):
             return
-        run.survivors.let_catch_up(member, fragment)
         holding.change(member, fragment, Event.RELEASED)
-        is_of_use = run.links.adapts and not run.links.is_stale(member, fragment)
+        is_replaced = run.lineage.is_replaced(fragment, member.versions[fragment])
+        is_void = is_replaced and not holding.is_as_joined(member, fragment)
+        is_of_use = run.links.adapts and not (is_void or run.links.is_stale(member, fragment))
         if is_of_use and member.account.pending(fragment):
             run.links.part(member).kept.add(fragment)
         else:
@@ -117,11 +128,7 @@ class Offers:
             is_in = round_.holds(member.learner, member.generation)
             if not is_passed_over or is_in or not self._holds_an_outage(member, fragment):
                 continue
-            if run.survivors.is_too_late(member, fragment):
-                continue
-            has_answered = member.learner not in round_.unanswered.keys() | round_.struck.keys()
-            is_outdone = replaces and member.learner in round_.roster and has_answered
-            if is_outdone or not run.survivors.carries(member, fragment):
+            if not (run.survivors.is_reserve(member) or run.survivors.carries(member, fragment)):
                 run.links.part(member).kept.add(fragment)
                 keeping.append(member.learner)
         return keeping
@@ -150,10 +157,13 @@ class Offers:
             asked = member.learner in round_.roster
             asked = asked and (round_.number >= member.first_round or not never_waits)
             was_passed_over = never_waits and not (asked or is_in)
+            if run.survivors.is_reserve(member) and not is_in:
+                holding.change(member, fragment, Event.MISSED)
+                continue
             if was_passed_over and self._has_just_returned(member, round_):
                 holding.change(member, fragment, Event.MISSED)
             if not is_in and holding.is_withheld(member, fragment):
-                run.survivors.weigh(member)
+                run.recovery.weigh(member)
             if not is_in and run.survivors.carries(member, fragment):
                 continue
             self.review(member, fragment)

@@ -65,10 +65,9 @@ class Results:
             age = min(run.members[held.learner].step - held.work.step for held in used)
             before = run.lineage.contents(fragment)
             source = round_.source
-            if merge.reanchor:
-                run.survivors.recovered(used)
+            run.recovery.merged(fragment, used, merge.reanchor)
             step = max(before.step, run.progress - max(0, age))
-            run.lineage.merged(merge, used, step, run.links.stretch)
+            run.lineage.merged(merge, used, step, run.links.stretch, run.links.adapts)
             run.shortfalls.merged(fragment, before.tokens, source, merge.reanchor)
             run.versions[fragment] = merge.version
             run.fragments.made_by[fragment] = key

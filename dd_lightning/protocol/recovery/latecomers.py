@@ -12,14 +12,9 @@ from collections.abc import Sequence
 
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Contribution
-from dd_lightning.protocol.recovery.lineage import FAR, NEAR
+from dd_lightning.protocol.recovery.lineage import NEAR
+from dd_lightning.protocol.recovery.standings import MOST_MISSED_SHARE, most_missed_steps
 from dd_lightning.protocol.recovery.survivors import RestartedRun
-
-MOST_MISSED_SHARE = 0.2  # of a long merge's steps: pauses and uneven speeds explain as much
-
-
-def _most_missed(run: RestartedRun) -> float:
-    return FAR * run.config.algorithm.sync_every * run.links.stretch
 
 
 def without_latecomers(
@@ -30,7 +25,7 @@ def without_latecomers(
     If most of the work is behind a thin link, a latecomer would close the round before it arrives.
     """
     links = run.links
-    most_missed = _most_missed(run)
+    most_missed = most_missed_steps(run)
     if passed_steps <= most_missed or fragment in run.fragments.reanchor:
         return members
     steps = {}  # how many of the passed steps each learner's unmerged work spans
@@ -58,16 +53,11 @@ def diluting(
 ) -> list[Contribution]:
     """Return the latecomers' uploads to a closing round, which spans `stretch` planned ones.
 
-    A recovery over good links keeps them: it is soon over, so all fragments get the same average.
+    A recovery merge has none, since it takes the same learners in all fragments.
     """
-    fragment = uploads[0].work.fragment
-    is_recovery = (
-        fragment in run.fragments.reanchor or run.lineage.next(fragment, uploads).source is not None
-    )
     passed_steps = stretch * run.config.algorithm.sync_every
-    if not run.links.adapts or not (is_recovery or passed_steps > _most_missed(run)):
-        return []
-    if is_recovery and not any(map(run.links.is_overloaded, run.live)):
+    is_long = run.links.adapts and passed_steps > most_missed_steps(run)
+    if not is_long or any(map(run.survivors.brings, uploads)):
         return []
 
     def steps_of(upload: Contribution) -> float:
@@ -75,15 +65,10 @@ def diluting(
         step_s = run.members[upload.learner].steps.value
         run_step_s = run.links.step_s
         steps = upload.work.steps * (step_s / run_step_s if step_s and run_step_s else 1.0)
-        return steps if is_recovery else min(steps, passed_steps)
+        return min(steps, passed_steps)
 
-    def reach(upload: Contribution) -> float:
-        """Return the step to which the upload takes the fragment."""
-        base = (is_recovery and upload.contents) or run.lineage.contents(fragment)
-        return base.step + steps_of(upload)
-
-    richest = run.lineage.richest(uploads)
+    most = steps_of(run.lineage.richest(uploads))
     usual = NEAR * run.config.algorithm.sync_every * run.links.stretch
-    least = reach(richest) - max(usual, MOST_MISSED_SHARE * steps_of(richest))
-    late = [upload for upload in uploads if reach(upload) < least]
+    least = most - max(usual, MOST_MISSED_SHARE * most)
+    late = [upload for upload in uploads if steps_of(upload) < least]
     return late if len(uploads) - len(late) >= run.config.quorum else []

@@ -12,7 +12,7 @@ and take the place of the global ones. That merge is a *re-anchor*: an average, 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from dd_lightning.protocol.actions import Merge
@@ -76,9 +76,8 @@ class _Line:
     least: int = 0  # weights with fewer tokens would undo a long merge
     shared: int = 0  # at most so many tokens are also in weights from before this start
     step: int = 0  # of the run, when the newest version's contributions were copied
-    is_as_restored: bool = True  # this start of the syncer has not merged it yet
+    merges: int = 0  # in this start of the syncer
     replaced_at: int = 0  # the number of its last re-anchor in this start; 0: none
-    rivals: set[Version] = field(default_factory=set)  # weights on these may replace merged work
 
 
 class Lineage:
@@ -87,8 +86,6 @@ class Lineage:
     def __init__(self, epoch: int, sync_every: int, versions: Sequence[Version]) -> None:
         self._epoch = epoch
         self._sync_every = sync_every
-        self._taken: set[int] = set()  # earlier starts whose weights a re-anchor has built on
-        self._was_taken: dict[str, bool] = {}  # by the first re-anchor that had the survivor
         self._lines = [_Line(version, (0, max(0, version[1] - MOST_LAG))) for version in versions]
 
     def begin_at(self, step: int) -> None:
@@ -101,6 +98,11 @@ class Lineage:
     def contents(self, fragment: int) -> Contents:
         """Return what the fragment's newest version contains."""
         return Contents(self._lines[fragment].tokens, self._lines[fragment].step)
+
+    def newest(self, fragment: int, own: int = 0) -> Weights:
+        """Measure the fragment's newest version, with `own` tokens on top of it."""
+        line = self._lines[fragment]
+        return Weights((self._epoch, line.newest[1]), line.tokens, 0, own)
 
     def weights(
         self, fragment: int, version: Version, stated: Contents | None, steps: int, own: int
@@ -133,7 +135,7 @@ class Lineage:
         stated = self.stated_by(member.join, fragment, version)
         return self.weights(fragment, version, stated, steps, member.account.pending(fragment))
 
-    def _uploaded(self, upload: Contribution) -> Weights:
+    def uploaded(self, upload: Contribution) -> Weights:
         """Measure a contribution. One in `bits` is the learner's own work on the newest version."""
         header = upload.work
         line = self._lines[header.fragment]
@@ -150,103 +152,55 @@ class Lineage:
         oldest = line.newest if merges_first else line.oldest
         return descends(weights.version, oldest) and weights.tokens >= line.least
 
-    def _continues(self, fragment: int, weights: Weights) -> bool:
+    def continues(self, fragment: int, weights: Weights) -> bool:
         """Return whether these weights are from before this start, and lack no merged work."""
-        is_earlier = weights.version[0] < self._epoch and self._lines[fragment].is_as_restored
+        is_earlier = weights.version[0] < self._epoch and not self._lines[fragment].merges
         return is_earlier and self.admits(fragment, weights)
 
-    def leads(self, fragment: int, weights: Weights) -> bool:
-        """Return whether these weights call for a re-anchor."""
-        line = self._lines[fragment]
-        if self._continues(fragment, weights):  # an outer step on so much work would overshoot
-            return weights.inherited > line.tokens or weights.steps >= NEAR * self._sync_every
-        return self._is_rival(line, weights.version) and weights.tokens > line.tokens
+    def leads(self, fragment: int, weights: Weights, may_replace: bool = False) -> bool:
+        """Return whether these weights call for a re-anchor.
 
-    def _is_rival(self, line: _Line, version: Version) -> bool:
-        """After its join, a learner may still apply a version that an earlier syncer had sent."""
-        start, _ = version
-        if start == self._epoch:
-            return version in line.rivals
-        return any(rival[0] == start and rival <= version for rival in line.rivals)
-
-    def is_chosen(self, weights: Weights) -> bool:
-        """Return whether other fragments were recovered from weights of the same earlier start.
-
-        These are then taken too unless they hold fewer tokens, so that the model is of one line.
+        Weights that lack merged work do so only if their learner `may_replace` that.
         """
-        return weights.version[0] in self._taken
+        line = self._lines[fragment]
+        # An outer step on so much work would overshoot.
+        is_far = weights.inherited > line.tokens or weights.steps >= NEAR * self._sync_every
+        if self.continues(fragment, weights):
+            return is_far
+        is_richer = may_replace and weights.tokens > line.tokens
+        return is_richer and (is_far or not self.admits(fragment, weights))
 
     def challenge(
-        self, held: Mapping[int, Weights], round_tokens: float, is_source: bool = False
+        self,
+        held: Mapping[int, Weights],
+        round_tokens: float,
+        coming: Mapping[int, Weights] | None = None,
     ) -> bool:
-        """Let a learner's fragments replace merged work, if they hold clearly more tokens.
+        """Return whether a learner's fragments hold clearly more tokens than the global ones.
 
-        They are judged together, since fragments of two lines would not form a model. Returns
-        whether any of them is a new rival. `is_source`: other fragments have been recovered from
-        this learner, or are about to be.
+        They are judged together, since fragments of two lines would not form a model. The weights
+        that are `coming` stand in for the global ones.
         """
         trained = merged = 0.0  # its surplus in all tokens, and in those that were merged once
         for fragment, weights in held.items():
             line = self._lines[fragment]
-            most = line.shared if weights.version[0] < self._epoch else line.tokens
-            shared = min(weights.inherited, most)
-            trained += weights.tokens - shared - MARGIN * (line.tokens - shared)
-            merged += weights.inherited - line.tokens
-        if max(trained, merged) <= FAR * round_tokens * len(held):
-            held = {
-                fragment: weights
-                for fragment, weights in held.items()
-                if self._completes(fragment, weights, round_tokens, is_source)
-            }
-        new = [fragment for fragment, weights in held.items() if self._is_new(fragment, weights)]
-        for fragment in new:
-            self._lines[fragment].rivals.add(held[fragment].version)
-        return bool(new)
-
-    def let_lead(self, fragment: int, version: Version) -> None:
-        """Let weights on this version of the present start call for a re-anchor."""
-        self._lines[fragment].rivals.add(version)
-
-    def outdoes(self, fragment: int, weights: Weights, other: Weights, round_tokens: float) -> bool:
-        """Return whether these weights would win a `challenge` once the others were recovered."""
-        shared = min(weights.inherited, other.inherited)
-        if weights.version[0] != other.version[0]:
-            shared = min(shared, self._lines[fragment].shared)
-        trained = weights.tokens - shared - MARGIN * (other.tokens - shared)
-        return max(trained, weights.inherited - other.tokens) > FAR * round_tokens
-
-    def _is_new(self, fragment: int, weights: Weights) -> bool:
-        """Return whether these weights are no rival yet, and have not just lost to richer ones."""
-        line = self._lines[fragment]
-        has_lost = line.replaced_at and weights.tokens <= line.tokens
-        return weights.version not in line.rivals and not has_lost
-
-    def _completes(
-        self, fragment: int, weights: Weights, round_tokens: float, is_source: bool
-    ) -> bool:
-        """Return whether the fragment has gone on without these weights, unlike the others."""
-        line = self._lines[fragment]
-        is_richer = weights.tokens > line.tokens + NEAR * round_tokens
-        if is_source:
-            is_earlier = weights.version[0] < self._epoch
-            return is_richer and is_earlier and not self._continues(fragment, weights)
-        has_gone_on = not (line.is_as_restored or line.replaced_at)
-        return is_richer and has_gone_on and self.is_chosen(weights)
-
-    def may_enter(self, upload: Contribution) -> bool:
-        """Return whether a contribution can be merged."""
-        fragment = upload.header.fragment
-        weights = self._uploaded(upload)
-        return self.admits(fragment, weights) or self.leads(fragment, weights)
+            other = (coming or {}).get(fragment) or self.newest(fragment)
+            is_of_one_start = weights.version[0] == other.version[0]
+            shared = min(weights.inherited, other.inherited if is_of_one_start else line.shared)
+            trained += weights.tokens - shared - MARGIN * (other.tokens - shared)
+            merged += weights.inherited - other.tokens
+        return max(trained, merged) > FAR * round_tokens * len(held)
 
     def is_just_recovered(self, fragment: int) -> bool:
-        """Return whether a re-anchor has made the fragment's newest version."""
+        """Return whether a re-anchor has made the fragment's newest version, or the first merge
+        after a restart. Its next merge waits for all other fragments, and so may be long."""
         line = self._lines[fragment]
-        return 0 < line.replaced_at == line.newest[1]
+        is_first = line.merges == 1 and self._epoch > 1
+        return is_first or 0 < line.replaced_at == line.newest[1]
 
     def as_restored(self) -> set[int]:
         """Return the fragments that this start of the syncer has not merged yet."""
-        return {fragment for fragment, line in enumerate(self._lines) if line.is_as_restored}
+        return {fragment for fragment, line in enumerate(self._lines) if not line.merges}
 
     def is_replaced(self, fragment: int, version: Version) -> bool:
         """Return whether a re-anchor has put other weights in the place of this version."""
@@ -254,73 +208,37 @@ class Lineage:
 
     def richest(self, uploads: Sequence[Contribution]) -> Contribution:
         """Return the contribution whose weights hold the most tokens."""
-        return max(uploads, key=lambda upload: self._uploaded(upload).tokens)
+        return max(uploads, key=lambda upload: self.uploaded(upload).tokens)
 
-    def next(self, fragment: int, uploads: Sequence[Contribution]) -> Next:
-        """Decide the merge of these contributions, so that it contains the most tokens."""
+    def outer_step(self, fragment: int, uploads: Sequence[Contribution]) -> Next:
+        """Return the ordinary merge of these contributions."""
         line = self._lines[fragment]
-        given = list(map(self._uploaded, uploads))
-        admitted = tuple(self.admits(fragment, held) for held in given)
-        leaders = [held for held in given if self.leads(fragment, held)]
-        if best := self._best(fragment, leaders):
-            takes = tuple(self._goes_with(best, upload) for upload in uploads)
-            own = list(zip((held.own for held in given), takes, admitted, strict=True))
-            brought = sum(tokens for tokens, is_taken, _ in own if is_taken)
-            dropped = sum(tokens for tokens, is_taken, fits in own if fits and not is_taken)
-            if best.inherited + brought > line.tokens + (0 if self.is_chosen(best) else dropped):
-                number = (
-                    max(line.newest[1] + 1, best.version[1] + best.steps // self._sync_every) + 1
-                )
-                return Next(number, number, best, takes, not self._continues(fragment, best))
+        admitted = tuple(self.admits(fragment, self.uploaded(upload)) for upload in uploads)
         floor = max(line.oldest[1], line.newest[1] - MOST_LAG)
         return Next(line.newest[1] + 1, floor, None, admitted)
 
-    def _best(self, fragment: int, leaders: Sequence[Weights]) -> Weights | None:
-        """Return the richest of these weights. Those of the start from which other fragments were
-        recovered give way only to clearly richer ones, so that the model is of one line."""
-        ranked = sorted(leaders, key=lambda held: (held.tokens, held.version), reverse=True)
-        chosen = next(filter(self.is_chosen, ranked), None)
-        if chosen is not None and not self.outdoes(fragment, ranked[0], chosen, round_tokens=0):
-            return chosen
-        return next(iter(ranked), None)
-
-    def _goes_with(self, best: Weights, upload: Contribution) -> bool:
-        """Return whether a re-anchor averages this contribution with the leading weights.
-
-        A site that has lost the syncer before the others lacks their last merges. It is taken if it
-        brings more than it lacks, and then in all fragments alike.
-        """
-        held = self._uploaded(upload)
-        if held.version[0] != best.version[0]:
-            # Each start names the checkpoint's version anew, so both may have trained on that one.
-            fragment = upload.work.fragment
-            saved = self._lines[fragment].newest[1]
-            return all(
-                self._continues(fragment, weights) and weights.version[1] <= saved
-                for weights in (held, best)
-            )
-        if abs(held.version[1] - best.version[1]) <= MOST_LAG:
-            return True
-        brings_more = held.own > best.inherited - held.inherited
-        is_on_the_line = self._continues(upload.work.fragment, held)
-        return is_on_the_line and self._was_taken.get(upload.learner, brings_more)
-
-    def closed(self, uploads: Sequence[Contribution], made: Next) -> None:
-        """Note whose weights a round has taken, once it has closed with these contributions."""
-        if made.source is not None:
-            for upload, is_taken in zip(uploads, made.takes, strict=True):
-                if upload.work.base[0] == made.source.version[0] < self._epoch:
-                    self._was_taken.setdefault(upload.learner, is_taken)
+    def reanchor(self, fragment: int, best: Weights, takes: tuple[bool, ...]) -> Next:
+        """Return the merge that averages the leading weights with the others that it `takes`."""
+        line = self._lines[fragment]
+        number = max(line.newest[1] + 1, best.version[1] + best.steps // self._sync_every) + 1
+        has_all = self.continues(fragment, best) or best.version == self.newest(fragment).version
+        return Next(number, number, best, takes, not has_all)
 
     def merged(
-        self, merge: Merge, used: Sequence[Contribution], step: int, stretch: float = 1.0
+        self,
+        merge: Merge,
+        used: Sequence[Contribution],
+        step: int,
+        stretch: float = 1.0,
+        adds_late_work: bool = False,
     ) -> None:
         """Add the version that was made of these contributions, which are of the run's `step`.
 
-        Rounds are `stretch` times rarer than planned.
+        Rounds are `stretch` times rarer than planned. If the codec `adds_late_work`, even richer
+        weights do not undo a long merge.
         """
         line = self._lines[merge.fragment]
-        given = list(map(self._uploaded, used))
+        given = list(map(self.uploaded, used))
         inherited = max(held.inherited for held in given)
         usual = self._sync_every * stretch
         long = max(int(held.own * (1 - FAR * usual / held.steps)) for held in given)
@@ -329,16 +247,15 @@ class Lineage:
         line.before = line.tokens
         line.least = max(line.tokens, kept + long)
         line.tokens = max(line.least, inherited + sum(held.own for held in given))
-        line.oldest = line.newest
+        is_long = any(not upload.work.bits and upload.work.steps > FAR * usual for upload in used)
+        line.oldest = merge.version if is_long and adds_late_work else line.newest
+        line.merges += 1
         line.newest = merge.version
         line.step = step
-        line.is_as_restored = False
         if is_replaced:
             line.oldest = merge.version
             line.shared = inherited
-            line.rivals = set()
             line.replaced_at = merge.version[1]
-            self._taken |= {held.version[0] for held in given} - {self._epoch}
 
     # ------------------------------------------------------------------ checkpoints
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dd_lightning.protocol.recovery.sources import next_merge
 from dd_lightning.protocol.run_state import Round, RunState, SyncerPlugin
 from dd_lightning.protocol.saving.checkpoints import Checkpoints
 
@@ -26,7 +27,7 @@ class Replacement(SyncerPlugin):
         run = self.run
         if not run.survivors.has_new_rival:
             return False
-        return run.lineage.next(round_.fragment, round_.ordered()).replaces
+        return next_merge(run, round_.fragment, round_.ordered()).replaces
 
     def after_event(self, now: float) -> None:
         run = self.run
@@ -42,7 +43,7 @@ class Replacement(SyncerPlugin):
 
     def _begin(self, round_: Round, now: float) -> None:
         lineage = self.run.lineage
-        source = lineage.next(round_.fragment, round_.ordered()).source
+        source = next_merge(self.run, round_.fragment, round_.ordered()).source
         assert source is not None  # it replaces merged work
         old = lineage.contents(round_.fragment).tokens
         self._since_s = now

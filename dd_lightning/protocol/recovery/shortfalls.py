@@ -13,8 +13,10 @@ from typing import Any, NamedTuple
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import BY_STEPS, Join
+from dd_lightning.protocol.recovery.catching_up import can_catch_up
 from dd_lightning.protocol.recovery.lineage import FAR, NEAR, Weights
-from dd_lightning.protocol.recovery.survivors import RestartedRun, round_tokens
+from dd_lightning.protocol.recovery.standings import round_tokens
+from dd_lightning.protocol.recovery.survivors import RestartedRun
 
 PACE_ERROR = 1.1  # the factor by which a learner's schedule may be quicker than its size explains
 LACKS = (
@@ -62,6 +64,7 @@ class Claim:
         covered: the step up to which `tokens` include that training.
         tokens: the most that a learner has held in this fragment.
         learner: the learner that held them.
+        beyond: the tokens that this learner's own fragment lacks, unlike its others.
     """
 
     step: int
@@ -69,6 +72,7 @@ class Claim:
     covered: int
     tokens: int
     learner: str = ""
+    beyond: int = 0
 
     @property
     def is_counted_on(self) -> bool:
@@ -91,6 +95,7 @@ class Shortfalls:
         self.run = run
         self._claims: dict[int, Claim] = {}
         self._lost: dict[int, Gap] = {}  # by fragment
+        self._tokens_when_named: dict[int, int] = {}  # in a fragment, when its gap was found
         self._recovered: set[int] = set()  # fragments whose last merge was a recovery merge
         # fragments that lack a rollback, each with a start of the syncer whose weights have it
         self._sound_from: dict[int, int] = {}
@@ -179,6 +184,9 @@ class Shortfalls:
             claim = self._claims[fragment]
             if not claim.is_counted_on:  # else the steps that the run counts on are known
                 self._count_on([fragment], self.run.progress, is_held=True)
+            if claim.learner == member.learner and holding.is_as_joined(member, fragment):
+                held = self.run.lineage.held_by(member, fragment)
+                claim.tokens = max(claim.tokens, held.tokens + claim.beyond)
 
     def jumped(self, reached: int, holder: Member | None) -> None:
         """Note that the run moves on to this step. `holder` has those steps, if a learner has."""
@@ -225,6 +233,7 @@ class Shortfalls:
                 claim = self._claim(fragment)
                 claim.tokens = max(claim.tokens, tokens)
                 claim.learner = claim.learner or holder.learner
+                claim.beyond = lacking if claim.learner == holder.learner else 0
         return found
 
     def _count_on(self, fragments: Iterable[int], reached: int, is_held: bool) -> None:
@@ -262,7 +271,9 @@ class Shortfalls:
         if source is not None:
             source_start, _ = source.version  # the start of the syncer that made these weights
             self._take_rollback(fragment, source_start)
-            self._narrow_gap(fragment, self.run.lineage.contents(fragment).tokens - before)
+            # What was merged since the gap was found is replaced, and so is no part of the gain.
+            without = self._tokens_when_named.pop(fragment, before)
+            self._narrow_gap(fragment, self.run.lineage.contents(fragment).tokens - without)
             self._clear_given_up()
             if source.inherited > before and not self._has_later_merges:
                 self._outrun_data_positions(source_start)
@@ -328,15 +339,26 @@ class Shortfalls:
         missing = self._missing(fragment)
         usual = (NEAR + 1) * round_tokens(run, run.members.get(claim.learner))
         if missing > usual:
-            if not is_final and any(self._claim_surplus(member, [fragment]) for member in run.live):
-                return
-            if not is_final and missing - run.survivors.coming(fragment) <= usual:
+            if not is_final and missing - self._most_to_come(fragment) <= usual:
                 return
             self._name(fragment, claim, missing)
         del self._claims[fragment]
 
+    def _most_to_come(self, fragment: int) -> int:
+        """Return the most tokens that one of the connected learners could add to the fragment."""
+        run = self.run
+        newest = run.lineage.contents(fragment).tokens
+        most = run.survivors.coming(fragment)
+        for member in run.live:
+            if self._claim_surplus(member, [fragment]):
+                most = max(most, run.lineage.held_by(member, fragment).tokens - newest)
+            if can_catch_up(run, member, fragment) and run.survivors.carries_any(member):
+                most = max(most, member.account.pending(fragment))
+        return most
+
     def _name(self, fragment: int, claim: Claim, missing: int) -> None:
         run = self.run
+        self._tokens_when_named[fragment] = run.lineage.contents(fragment).tokens
         if not claim.is_counted_on:
             key = f"not taken {claim.learner} {run.arrivals.joins.get(claim.learner)}"
             run.warn_once(key, NOT_TAKEN.format(learner=claim.learner, tokens=missing))

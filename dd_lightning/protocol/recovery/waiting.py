@@ -1,7 +1,8 @@
 """Decides for whom a recovery waits, and for how long.
 
 The first merge after a restart replaces what absent survivors have trained meanwhile. So it waits a
-short time for all of them, and a long time for those that hold most of the tokens.
+short time for all of them, and a long time for those that hold most of the tokens. The later merges
+wait as long for a source that is cut off or paused.
 """
 
 from __future__ import annotations
@@ -9,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dd_lightning.errors import some_names
-from dd_lightning.protocol.members import FINISHING, GONE, JOINING, TRAINING, Member
-from dd_lightning.protocol.recovery.survivors import RestartedRun
+from dd_lightning.protocol.members import FINISHING, GONE, JOINING, Member
+from dd_lightning.protocol.messages import Contribution
+from dd_lightning.protocol.recovery.standings import most_missed_steps
+from dd_lightning.protocol.recovery.survivors import AT_HAND, RestartedRun
 
 AWAITED = "awaited"  # key of the problem
 WAITS = (
@@ -25,7 +28,7 @@ class RecoveryWait:
     """Holds rounds back until the survivors can take part in them.
 
     Attributes:
-        awaited: the learners for whom the first merge of this start waits.
+        awaited: the learners for whom the next merge waits.
         may_wait: False once an operator wants the run saved with those who are back.
     """
 
@@ -44,40 +47,92 @@ class RecoveryWait:
         """Return whether a round that opened now would miss a survivor that is about to upload.
 
         A round asks only the learners that train: not one that has just returned, or has finished.
+        A source whose link is busy with the recovery would be late for an ordinary round.
         """
         run = self.run
         survivors = run.survivors
-        for member in () if survivors.has_source else run.in_state(JOINING):
+        is_busy = any(map(survivors.is_remaining, run.book.open))
+        if self.awaited or (is_busy and not survivors.is_remaining(fragment)):
+            return True
+        for member in () if survivors.plan else run.in_state(JOINING):
             if survivors.carries(member, fragment):
                 returned_s = self._returned_s.setdefault(member.learner, member.joined_s)
                 if now < returned_s + run.config.timeouts.reanchor:
                     return True
         return any(survivors.hands_in_soon(member, fragment) for member in run.in_state(FINISHING))
 
+    def misses_source(self, fragment: int, uploads: Sequence[Contribution], now: float) -> bool:
+        """Return whether a merge of these uploads would leave a recovery half done."""
+        survivors = self.run.survivors
+        given = {upload.learner for upload in uploads}
+        return survivors.lacks_source(fragment, uploads) or any(
+            member.learner not in given and survivors.owes(member, fragment)
+            for member in self._absent_sources(now)
+        )
+
+    def _absent_sources(self, now: float) -> list[Member]:
+        """Return the sources that owe fragments, cannot be asked now, and are still waited for."""
+        run = self.run
+        survivors = run.survivors
+        timeouts = run.config.timeouts
+        plan = survivors.plan
+        if plan is None or not self.may_wait:
+            return []
+        found = []
+        for member in survivors.sources:
+            if member.state in (*AT_HAND, GONE) or member.learner in run.exits.revoked:
+                continue
+            if any(survivors.owes(member, fragment) for fragment in plan.remaining):
+                since_s = plan.missed_since_s.setdefault(member.learner, now)
+                wait_s = timeouts.recovery_s if self._is_worth_a_long_wait(member) else 0.0
+                if now < since_s + max(timeouts.reanchor, wait_s):
+                    found.append(member)
+        return found
+
+    def _is_worth_a_long_wait(self, source: Member) -> bool:
+        """Return whether most tokens are absent, and many of this source's steps are at stake."""
+        run = self.run
+        back = run.in_state(*AT_HAND)
+        if source.learner not in run.sizes.lacking(back):
+            return False
+        own_steps = max(map(source.unmerged_steps, range(len(source.versions))))
+        return own_steps > most_missed_steps(run) or not any(run.survivors.equals(source, back))
+
     @property
-    def _all_are_back_by_s(self) -> float:
+    def _short_wait_ends_s(self) -> float:
         """Until when all that trained are awaited. Sites whose files are copied by hand return one
         by one, so each return begins that wait anew."""
-        last_s = max(self._returned_s.values(), default=self.run.arrivals.first_join_s)
-        return last_s + self.run.config.timeouts.reanchor
+        run = self.run
+        plan = run.survivors.plan
+        began = plan.missed_since_s if plan else self._returned_s
+        return max(began.values(), default=run.arrivals.first_join_s) + run.config.timeouts.reanchor
 
     def deadlines(self) -> list[float]:
-        most_by_s = self.run.arrivals.first_join_s + self.run.config.timeouts.recovery_s
-        return [self._all_are_back_by_s, most_by_s] if self.awaited else []
-
-    def _find_awaited(self, now: float) -> list[str]:
         run = self.run
         timeouts = run.config.timeouts
+        if not self.awaited:
+            return []
+        if plan := run.survivors.plan:
+            waits_s = (timeouts.reanchor, timeouts.recovery_s)
+            return [began + wait for began in plan.missed_since_s.values() for wait in waits_s]
+        return [self._short_wait_ends_s, run.arrivals.first_join_s + timeouts.recovery_s]
+
+    def _absent_survivors(self, now: float) -> list[str]:
+        """Return the learners for whom the first merge of this start waits."""
+        run = self.run
+        timeouts = run.config.timeouts
+        if not (self.may_wait and run.history.resumed) or run.started:
+            return []
         survivors = [member for member in run.live if member.join.continues]
         if not survivors:
             return []
         for member in survivors:
             self._returned_s.setdefault(member.learner, member.joined_s)
-        back = [member for member in run.live if member.state in (TRAINING, FINISHING)]
+        back = run.in_state(*AT_HAND)
         awaited = []
         if now < run.arrivals.first_join_s + timeouts.recovery_s:
             awaited = run.sizes.missing(back, timeouts.round)
-        if not awaited and now < self._all_are_back_by_s and self._needs_all(back):
+        if not awaited and now < self._short_wait_ends_s and self._needs_all(back):
             left = [member for member in run.members.values() if member.state == GONE]
             slots = {member.data_slot for member in (*back, *left)}
             awaited = [size.learner for size in run.sizes.away(slots, timeouts.round)]
@@ -94,8 +149,10 @@ class RecoveryWait:
         run = self.run
         timeouts = self.run.config.timeouts
         before = self.awaited
-        is_early = run.history.resumed and not run.started
-        self.awaited = self._find_awaited(now) if self.may_wait and is_early else []
+        if run.survivors.plan is None:
+            self.awaited = self._absent_survivors(now)
+        else:
+            self.awaited = [member.learner for member in self._absent_sources(now)]
         if self.awaited != before:
             run.end_problem(AWAITED)
         absent = [
@@ -103,6 +160,6 @@ class RecoveryWait:
             for learner in self.awaited
             if learner not in run.members or not run.members[learner].live
         ]
-        if absent and now >= self._all_are_back_by_s:
+        if absent and now >= self._short_wait_ends_s:
             text = WAITS.format(names=some_names(self.awaited, 8), seconds=timeouts.recovery_s)
             run.report_problem(AWAITED, text)

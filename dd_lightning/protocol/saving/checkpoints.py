@@ -92,6 +92,7 @@ class Checkpoints:
         is_restored = run.history.restored_training is not None
         self.saved_merges = run.merges if is_restored else -1  # in the newest checkpoint
         self.saved_finished = set(run.exits.finished)  # learners that it knows to be done
+        self._saved_sizes = len(run.sizes.state())  # the number of learners whose sizes it knows
         self._asked_merges = -1  # in the one that is being written
         self.every_s = self._interval_s()  # as it was last planned
         self._due_s = 0.0
@@ -192,10 +193,14 @@ class Checkpoints:
         return state | run.shortfalls.label()
 
     def request_last(self) -> bool:
-        """Request a checkpoint of all merges, and return whether one is still to be written."""
+        """Request a checkpoint of all merges, and return whether one is still to be written.
+
+        It must also know the learners' sizes, or a small one may use up a resumed run's schedule.
+        """
         run = self.run
         write = self.write
-        unsaved = run.initialized and self.saved_merges < run.merges
+        has_news = self.saved_merges < run.merges or self._saved_sizes < len(run.sizes.state())
+        unsaved = run.initialized and has_news
         if unsaved and not (write.in_flight and self._asked_merges >= run.merges):
             self.request()
         return unsaved or write.in_flight
@@ -231,6 +236,7 @@ class Checkpoints:
         if run.initialized and self.write.is_due(now) and self.rounds.pause_merges():
             self.write.begin(now)
             self._asked_merges = run.merges
+            self._saved_sizes = len(run.sizes.state())
             run.actions.append(WriteCheckpoint(self._state(), free_room=self._is_disk_full))
             if merges_follow:
                 self.rounds.resume_merges()

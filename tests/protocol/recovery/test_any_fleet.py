@@ -1,7 +1,7 @@
 """The strict judge checks fleets of every kind, half of them with several syncers.
 
 `TEST_SEED=N TEST_DRAWS=125 pytest tests/protocol/recovery/test_any_fleet.py -k fresh` plays a
-thousand, with the seeds from N on. Each takes about three seconds.
+thousand, with the seeds from N on. Each takes one to three seconds.
 """
 
 import pytest
@@ -53,13 +53,36 @@ ONCE_FAILED = {
     1799800075: "the awaited survivor has finished when it returns",
     1799800080: "a checkpoint is due in a recovery that has lost its survivor",
     1799900031: "a site that has resumed from its file meets a second restart",
+    1799700281: "finished survivors differ in their links and their steps",
+    1799700589: "the only survivor dies in the recovery, and the operator rolls back",
+    1799800038: "a second crash ends a recovery, and the richest survivor returns too late",
+    1799800072: "a fast survivor holds only some fragments of a recovery",
+    1800200080: "new sites would dilute the fragments in which the source catches up",
+    1800200259: "a source is cut off for long, and replaces all fragments when it returns",
+    1800200296: "the syncer crashes in a slow recovery that has left a survivor out",
+    1800200365: "a newcomer is quicker than the steps that a slow recovery has delayed",
+    1800200482: "only a late survivor knows that there is a large site",
+    1800200498: "all sources are lost after their last step",
+    1800201014: "the run is stopped before any checkpoint knows the sites' sizes",
+    1800201029: "the source dies, and a richer survivor has come in the middle",
+    1800201221: "a thin survivor has slept, and must catch up in most fragments",
+    1800202050: "a source pauses in the middle of the recovery",
+    1800203086: "a finished source returns from its file after the last merge has begun",
+    1800204035: "a site adds its outage to the recovered weights under a budget",
+    1800204078: "a richer site has missed one long merge",
+    1800204100: "a site reloads slowly after a rollback, while another trains",
+    1800204104: "a forgotten site takes its data slot back after a restart",
+    1800204184: "a slow recovery over thin links is followed by long merges",
+    1800204215: "a round closes while a site downloads the version to which it adds its work",
+    1800205327: "a survivor returns when some fragments have had only one merge",
+    1800205377: "new sites train as many tokens as a lost source held",
+    1800206205: "the run ends while a site adds its outage to the recovered weights",
+    1800206308: "the only survivor had downloaded half of the recovered fragments",
+    1800206407: "a site from a file cannot add its work in all fragments",
+    1800206430: "a former source finishes on versions that another site has replaced",
 }
 STILL_FAIL = {
-    1799700281: "a poorer survivor enters the fragments that are recovered before links are timed",
-    1799700589: "the only survivor dies in the recovery, and thin links spread the other fragments",
-    1799800038: "a second crash ends a recovery, and the richest survivor returns too late",
     1799800068: "the syncer crashes while it overwrites a survivor, which then becomes the source",
-    1799800072: "a survivor has added old work of its own to some fragments, and is the source",
 }
 
 

@@ -159,10 +159,12 @@ def test_a_learner_that_has_outlived_two_syncers_is_not_said_to_come_from_a_chec
     assert not churn.run().said(["from a checkpoint"])
 
 
-def test_the_warning_is_taken_back_when_the_survivor_returns():
+@pytest.mark.parametrize(("cut_s", "is_given_up"), [(20, False), (50, True)])
+def test_a_recovery_waits_for_its_source_or_warns_until_that_returns(cut_s, is_given_up):
     churn = crashed([GOOD, THIN], 450).run(280)
-    churn.cut_link(1, 20)
-    assert churn.run().check().said(SAYS_LOSS) and churn.said(["are recovered"])
+    churn.cut_link(1, cut_s)
+    churn.run().check()
+    assert bool(churn.said(SAYS_LOSS)) == bool(churn.said(["are recovered"])) == is_given_up
     assert min(churn.syncer.worth) > 0.75 * 450
 
 
