@@ -43,7 +43,12 @@ from dd_lightning.protocol.messages import (
 )
 from dd_lightning.protocol.recovery.latecomers import diluting, without_latecomers
 from dd_lightning.protocol.recovery.lineage import OUTDATED, Next
-from dd_lightning.protocol.recovery.sources import choose_sources, next_merge, whom_to_ask
+from dd_lightning.protocol.recovery.sources import (
+    choose_sources,
+    next_merge,
+    reweighed,
+    whom_to_ask,
+)
 from dd_lightning.protocol.room import Room
 from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
 from dd_lightning.protocol.safeguards.guard import FAULTS
@@ -467,7 +472,7 @@ class Rounds:
             round_.number,
             round_.fragment,
             (run.epoch, made.number),
-            round_.ordered(),
+            round_.ordered() if made.source is None else reweighed(run, round_.ordered()),
             round_.reanchor,
             can_defer=len(run.in_state(TRAINING, PAUSED)) > 1 and not round_.reanchor,
             rule=self.choice.rule(),
@@ -501,7 +506,7 @@ class Rounds:
     def _plan_downloads(self, round_: Round, made: Next, now: float) -> DownloadPlan:
         run = self.run
         skips_versions = made.number > run.versions[round_.fragment][1] + 1  # no change leads there
-        returned = self.offers.keep_returned_work(round_, skips_versions)
+        returned = self.offers.keep_returned_work(round_)
         plan = DownloadPlan() if skips_versions else self.downloads.plan(round_.number, now)
         keeping = {*plan.keeping, *returned}
         if round_.reanchor and run.links.adapts:  # whole uploads may take many steps

@@ -62,7 +62,7 @@ class Saving:
         if run.merges > self._merges:
             self._merges = run.merges
             self._moved_s = now
-        self._recovers = any(map(run.survivors.carries_any, run.live))
+        self._recovers = any(map(run.survivors.holds_unrecovered_work, run.live))
         if self._recovers and now >= self._moved_s + self._checkpoints.last_copy_s(self._least_s):
             self.error = (
                 "its learners hold training from an outage that is not merged yet. Stop it once "

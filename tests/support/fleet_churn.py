@@ -149,7 +149,7 @@ class Machine:
         self.churn, self.name, self.spec = churn, name, spec
         self.slot, self.batch, self.rollbacks = None, 0, None
         self.is_training = self.is_reloading = False
-        self.wakes_s, self.lost_steps = 0.0, 0
+        self.began_s, self.wakes_s, self.lost_steps = churn.now, 0.0, 0
         self.fall = 0.0  # the most steps that an apply has taken from its weights
 
     @property

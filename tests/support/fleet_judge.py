@@ -46,7 +46,7 @@ class StrictJudge:
             self.destroyed.clone()
         )  # of `destroyed`, if the run has taken all that came
         self._may_return = self.destroyed.clone()
-        self._replaced_in = {}  # by fragment: the syncer's start in which it was last recovered
+        self._replaced = {}  # by fragment: the syncer's start and the time of its last recovery
         self._away = set()  # the processes whose links are cut
         self._is_watching = False
 
@@ -80,13 +80,17 @@ class StrictJudge:
 
     def replaces(self, fragment):
         """A recovery replaces a fragment. What new machines have trained on the old one is void."""
-        for machine in self.churn.machines.values():
-            if machine.is_alive and machine.first_epoch > self._replaced_in.get(fragment, 1):
+        churn = self.churn
+        epoch, last_s = self._replaced.get(fragment, (1, -1.0))
+        others_s = [at_s for _, at_s in self._replaced.values()]
+        for machine in churn.machines.values():
+            began_in_recovery = any(last_s < at_s < machine.began_s for at_s in others_s)
+            if machine.is_alive and (machine.first_epoch > epoch or began_in_recovery):
                 void = self._own_work(machine)[fragment]
                 self.undelivered[fragment] += void
                 self.void[fragment] += void
 
-        self._replaced_in[fragment] = self.churn.syncer.epoch
+        self._replaced[fragment] = (churn.syncer.epoch, churn.now)
 
     def overwrites(self, machine, fragment, tokens, divided_by=1):
         """A download has overwritten so much of the machine's own work."""
@@ -188,7 +192,8 @@ class StrictJudge:
         """Destroyed tokens are trained again. Work from an outage comes in one lump."""
         budget = self.churn.budget
         usual = USUAL_ROUNDS * self.round
-        assert budget - usual <= held.mean() <= budget + usual + self.last_lump, (
+        least = budget - usual - self.void.mean()  # the toy counts a site's two machines once
+        assert least <= held.mean() <= budget + usual + self.last_lump, (
             f"the model holds {held.mean() / budget:.0%} of the budget"
         )
 
@@ -216,7 +221,8 @@ class StrictJudge:
             if not (took_part and life.has_ended):
                 continue
             # Under a budget, a learner is told to end while its last rounds are still unmerged.
-            early = USUAL_ROUNDS * self.round * churn.steps / churn.budget if churn.budget else 0
+            unmerged = USUAL_ROUNDS * self.round + self.last_lump
+            early = unmerged * churn.steps / churn.budget if churn.budget else 0
             assert life.position >= churn.steps - early, f"{machine.name} ends at {life.position}"
             if life.together or (self.slowest_s <= THIN_S and not life.cut_until):
                 for fragment, own in enumerate(life.toy.theta):

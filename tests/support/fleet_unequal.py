@@ -143,14 +143,16 @@ class Unequal(Churn):
         return min(one[site].item() for one in self.syncer.theta)
 
     @property
-    def least_training(self):
+    def least_batch(self):
         """One large site may have trained alone. So may a small one, if the syncer has lost all
         checkpoints but the first, and no site has come back to say that there are larger ones."""
-        syncer = self.syncer
-        joins = [row for row in syncer.events("join") if row["t_s"] >= self.taken_over_s]
+        joins = [row for row in self.syncer.events("join") if row["t_s"] >= self.taken_over_s]
         is_blind = joins and not any(row["continues"] for row in joins)
-        sizes = self.sizes if is_blind else self.large
-        return super().least_training * min(tokens for tokens, _ in sizes)
+        return min(tokens for tokens, _ in (self.sizes if is_blind else self.large))
+
+    @property
+    def least_training(self):
+        return super().least_training * self.least_batch
 
     def check_checkpoint(self, saved):
         """The judge reads only the checkpoints that keep replaced work."""
@@ -162,7 +164,7 @@ class Unequal(Churn):
         syncer.finish()
         assert syncer.done.status == "finished"
         self.strict.ended()
-        least = 0.6 * self.steps * min(tokens for tokens, _ in self.large)
+        least = 0.6 * self.steps * self.least_batch
         for weights in syncer.theta:
             self.judge.ended(weights, least, self.said([""]))
         mean = torch.stack(syncer.theta).mean(0)

@@ -10,7 +10,7 @@ for bit; where they are not, the first difference is named.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -510,6 +510,10 @@ class Replay:
                 self.no_contribution(taped)
                 continue
             taken.append(self.syncer.receive(script, found))
+            if (
+                step.row["reanchor"] and taped.row["weight"]
+            ):  # it depends on the learners' histories
+                taken[-1] = replace(taken[-1], weight=taped.row["weight"])
             self.check_contribution(taped, taken[-1])
         self.check_merge(step, taken, self.syncer.merge(step, tuple(taken)))
 

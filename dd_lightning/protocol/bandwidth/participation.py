@@ -103,6 +103,8 @@ def upload_bits(run: RunState, member: Member, fragment: int) -> int:
         return 0
     part = run.links.part(member)
     bits = part.bits or (run.links.full.bits if fragment in part.kept else 0)
+    if bits and run.survivors.has_trained_on(member, fragment):
+        bits = run.links.full.bits  # fewer would round away many rounds of work
     return bits if member.versions[fragment][0] == run.epoch else 0
 
 

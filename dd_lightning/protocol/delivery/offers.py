@@ -114,19 +114,18 @@ class Offers:
         else:
             self.downloads.require(member, fragment)
 
-    def keep_returned_work(self, round_: Round, replaces: bool) -> list[str]:
+    def keep_returned_work(self, round_: Round) -> list[str]:
         """Return the learners that add the work of an outage to this closing round's result.
 
-        Their uploads were too late for it, or it `replaces` the version on which they have trained.
-        They upload that work in the next round.
+        Their uploads were too late for it. They upload that work in the next round.
         """
         run = self.run
         fragment = round_.fragment
         keeping = []
         for member in run.live if run.links.adapts else ():
-            is_passed_over = replaces or member.learner in round_.roster
+            was_asked = member.learner in round_.roster
             is_in = round_.holds(member.learner, member.generation)
-            if not is_passed_over or is_in or not self._holds_an_outage(member, fragment):
+            if not was_asked or is_in or not self._holds_an_outage(member, fragment):
                 continue
             if not (run.survivors.is_reserve(member) or run.survivors.carries(member, fragment)):
                 run.links.part(member).kept.add(fragment)

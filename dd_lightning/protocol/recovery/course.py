@@ -103,12 +103,13 @@ class Course:
         return max(found, key=lambda weights: weights.tokens)
 
     def _holds_an_outage(self, member: Member) -> bool:
-        """Return whether a recovery could take the learner's model, if its sources failed."""
+        """Return whether the learner has returned with much training that the model lacks."""
         lineage = self.run.lineage
         return any(
             member.unmerged_steps(fragment) >= NEAR * self.run.config.algorithm.sync_every
             or lineage.held_by(member, fragment).inherited > lineage.contents(fragment).tokens
-            for fragment in holding.withheld_from(member)
+            for fragment in range(len(member.versions))
+            if holding.is_withheld(member, fragment) or holding.is_as_joined(member, fragment)
         )
 
     def has_missed_recovery(self, member: Member) -> bool:
@@ -151,6 +152,7 @@ class Course:
         survivors.claims.clear()
         for member in members:
             self._let_catch_up(member, plan)
+            run.shortfalls.takes(member.learner)
         self._changed += [member for member in run.live if member.learner not in reserves]
 
     def _let_catch_up(self, member: Member, plan: Plan) -> None:

@@ -171,6 +171,12 @@ class Shortfalls:
             run.report_problem(UNDONE, text)
             self._sound_from = {p: epoch for p, (epoch, _) in enumerate(join.versions)}
 
+    def takes(self, learner: str) -> None:
+        """Take back the warnings that the model goes without a learner that is now a source."""
+        run = self.run
+        for key in [key for key in run.notices.warned if key.startswith(f"not taken {learner} ")]:
+            run.end_problem(key, f"the weights of learner {learner} are recovered after all")
+
     def left(self, member: Member) -> None:
         """Note what a learner takes with it that the run's step counts already."""
         fragments = self._recovered.union(holding.withheld_from(member))
@@ -273,7 +279,7 @@ class Shortfalls:
             self._take_rollback(fragment, source_start)
             # What was merged since the gap was found is replaced, and so is no part of the gain.
             without = self._tokens_when_named.pop(fragment, before)
-            self._narrow_gap(fragment, self.run.lineage.contents(fragment).tokens - without)
+            self._narrow_gap(fragment, source.tokens - without)
             self._clear_given_up()
             if source.inherited > before and not self._has_later_merges:
                 self._outrun_data_positions(source_start)

@@ -7,8 +7,10 @@ holds the most tokens, and the survivors whose models go with the leader's.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from statistics import fmean
 
+from dd_lightning.algorithm import contribution_weight
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Contribution
@@ -65,12 +67,33 @@ def next_merge(run: RestartedRun, fragment: int, uploads: Sequence[Contribution]
         is_source = sources.get(upload.learner) == upload.incarnation and not upload.work.bits
         # An earlier failure may have left single fragments of a source far behind its others.
         is_behind = best.inherited - held.inherited > MARGIN * held.own + FAR * round_tokens(run)
+        is_behind |= lineage.continues(fragment, best) and not is_admitted
         takes.append(is_source and not is_behind)
         if takes[-1]:
             tokens += held.own
         elif is_admitted and survivors.plan is None:
             otherwise += held.own
     return lineage.reanchor(fragment, best, tuple(takes)) if tokens > otherwise else ordinary
+
+
+def reweighed(run: RestartedRun, uploads: Sequence[Contribution]) -> tuple[Contribution, ...]:
+    """Return the contributions to a recovery merge, with the weights that they have in it.
+
+    A weight grows with a learner's unmerged steps, up to 2 H. A source may have only a few of them
+    and yet hold much merged work that another one lacks, so it then gets the full weight.
+    """
+    algorithm = run.config.algorithm
+    steps = 2 * algorithm.sync_every
+    inherited = [run.lineage.uploaded(upload).inherited for upload in uploads]
+    found = []
+    for upload, tokens in zip(uploads, inherited, strict=True):
+        if upload.work.steps < steps and tokens > min(inherited) + FAR * round_tokens(run):
+            own = max(1, round(steps * run.sizes.batch_of(run.members[upload.learner])))
+            weight = contribution_weight(own, steps, algorithm.sync_every, algorithm.weights)
+            found.append(replace(upload, weight=weight))
+        else:
+            found.append(upload)
+    return tuple(found)
 
 
 def choose_sources(run: RestartedRun, uploads: Sequence[Contribution]) -> dict[str, str]:
@@ -83,17 +106,20 @@ def choose_sources(run: RestartedRun, uploads: Sequence[Contribution]) -> dict[s
         is_thin = links.adapts and links.is_overloaded(member)
         return is_thin and links.holds_up(member, list(survivors.equals(member, leading)))
 
+    def tokens_of(member: Member) -> int:
+        return sum(survivors.standings.tokens(member))
+
     quick = [member for member in leading if not holds_up(member)]
-    leader = max(quick, key=lambda member: sum(survivors.standings.tokens(member)))
+    leader = max(quick, key=tokens_of)
+    richest = max(leading, key=tokens_of)
     withheld = holding.withheld_from(leader)
     fragments = [fragment for fragment in withheld if survivors.carries(leader, fragment)]
     fragments = fragments or [uploads[0].work.fragment]
     chosen = {}
     for upload in uploads:
         member = run.members[upload.learner]
-        if member is leader or (
-            _goes_with(run, member, leader, fragments) and not holds_up(member)
-        ):
+        is_left_out = holds_up(member) or _would_dilute(run, member, richest, fragments)
+        if member is leader or (_goes_with(run, member, leader, fragments) and not is_left_out):
             chosen[upload.learner] = upload.incarnation
     return chosen
 
@@ -107,8 +133,6 @@ def _goes_with(run: RestartedRun, member: Member, leader: Member, fragments: Seq
     lineage = run.lineage
     is_whole = all(holding.is_withheld(member, fragment) for fragment in fragments)
     if not (is_whole and run.survivors.standings.knows(member)):
-        return False
-    if _would_dilute(run, member, leader, fragments):
         return False
     merges_apart = []  # in the fragments in which both are on one line of versions
     surplus = on_the_line = 0
@@ -130,12 +154,12 @@ def _goes_with(run: RestartedRun, member: Member, leader: Member, fragments: Seq
 
 
 def _would_dilute(
-    run: RestartedRun, member: Member, leader: Member, fragments: Sequence[int]
+    run: RestartedRun, member: Member, richest: Member, fragments: Sequence[int]
 ) -> bool:
-    """Return whether the average would lose many of the leader's steps, which this learner has
-    missed. That keeps it out only if it can add its own work to the result instead."""
+    """Return whether the average would lose many of the richest survivor's steps, which this one
+    has missed. That keeps it out only if it can add its own work to the result instead."""
     can_add = all(can_keep_work(run, member, fragment) for fragment in fragments)
     is_too_late_to_add = run.links.adapts and bool(member.finals)
     return (can_add or is_too_late_to_add) and fmean(
-        run.survivors.standings.lags(member, leader)
+        run.survivors.standings.lags(member, richest)
     ) > 1

@@ -129,6 +129,12 @@ class Survivors:
     def carries_any(self, member: Member) -> bool:
         return any(self.carries(member, fragment) for fragment in holding.withheld_from(member))
 
+    def holds_unrecovered_work(self, member: Member) -> bool:
+        """Return whether the model lacks the learner's work of an outage, or of a slow recovery."""
+        fragments = range(len(member.versions)) if member.state in AT_HAND else ()
+        is_ahead = any(self.has_trained_on(member, fragment) for fragment in fragments)
+        return is_ahead or self.carries_any(member)
+
     def brings(self, upload: Contribution) -> bool:
         """Return whether a contribution holds weights that are to replace the global fragment."""
         header = upload.work

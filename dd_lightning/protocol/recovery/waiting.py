@@ -2,7 +2,7 @@
 
 The first merge after a restart replaces what absent survivors have trained meanwhile. So it waits a
 short time for all of them, and a long time for those that hold most of the tokens. The later merges
-wait as long for a source that is cut off or paused.
+wait as long for a source that is cut off, and a long time for one that only pauses.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dd_lightning.errors import some_names
-from dd_lightning.protocol.members import FINISHING, GONE, JOINING, Member
+from dd_lightning.protocol.members import FINISHING, GONE, JOINING, TRAINING, Member
 from dd_lightning.protocol.messages import Contribution
 from dd_lightning.protocol.recovery.standings import most_missed_steps
 from dd_lightning.protocol.recovery.survivors import AT_HAND, RestartedRun
@@ -21,6 +21,11 @@ WAITS = (
     "the tokens. They train on meanwhile, for at most timeouts.recovery = {seconds:g} s. If the "
     "syncer has moved, copy the new site files to their sites. If a site is gone for good, revoke "
     "its key with `dd-lightning keys revoke`"
+)
+WAITS_FOR_PAUSED = (
+    "the recovery merge waits for {names} to make a step, since only some fragments have been "
+    "recovered from those weights. The others train on meanwhile, for at most timeouts.recovery = "
+    "{seconds:g} s. If a learner hangs, restart it"
 )
 
 
@@ -47,12 +52,10 @@ class RecoveryWait:
         """Return whether a round that opened now would miss a survivor that is about to upload.
 
         A round asks only the learners that train: not one that has just returned, or has finished.
-        A source whose link is busy with the recovery would be late for an ordinary round.
         """
         run = self.run
         survivors = run.survivors
-        is_busy = any(map(survivors.is_remaining, run.book.open))
-        if self.awaited or (is_busy and not survivors.is_remaining(fragment)):
+        if self.awaited or self._would_compete(fragment):
             return True
         for member in () if survivors.plan else run.in_state(JOINING):
             if survivors.carries(member, fragment):
@@ -60,6 +63,20 @@ class RecoveryWait:
                 if now < returned_s + run.config.timeouts.reanchor:
                     return True
         return any(survivors.hands_in_soon(member, fragment) for member in run.in_state(FINISHING))
+
+    def _would_compete(self, fragment: int) -> bool:
+        """Return whether an ordinary round and one of a recovery would be open together.
+
+        Whole weights fill a learner's link and its buffer, so each could wait for the other.
+        """
+        run = self.run
+        survivors = run.survivors
+        if survivors.plan is not None and not survivors.is_remaining(fragment):
+            return bool(run.book.open)
+        is_ordinary_open = not all(round_.reanchor for round_ in run.book.open.values())
+        return is_ordinary_open and any(
+            survivors.carries(member, fragment) for member in run.in_state(TRAINING)
+        )
 
     def misses_source(self, fragment: int, uploads: Sequence[Contribution], now: float) -> bool:
         """Return whether a merge of these uploads would leave a recovery half done."""
@@ -90,10 +107,11 @@ class RecoveryWait:
         return found
 
     def _is_worth_a_long_wait(self, source: Member) -> bool:
-        """Return whether most tokens are absent, and many of this source's steps are at stake."""
+        """Return whether many of the source's steps are at stake, and it either is still connected
+        or belongs to an absent majority."""
         run = self.run
         back = run.in_state(*AT_HAND)
-        if source.learner not in run.sizes.lacking(back):
+        if not source.live and source.learner not in run.sizes.lacking(back):
             return False
         own_steps = max(map(source.unmerged_steps, range(len(source.versions))))
         return own_steps > most_missed_steps(run) or not any(run.survivors.equals(source, back))
@@ -160,6 +178,8 @@ class RecoveryWait:
             for learner in self.awaited
             if learner not in run.members or not run.members[learner].live
         ]
-        if absent and now >= self._short_wait_ends_s:
-            text = WAITS.format(names=some_names(self.awaited, 8), seconds=timeouts.recovery_s)
-            run.report_problem(AWAITED, text)
+        is_paused = self.awaited and run.survivors.plan is not None
+        if (absent or is_paused) and now >= self._short_wait_ends_s:
+            names = some_names(self.awaited, 8)
+            text = WAITS if absent else WAITS_FOR_PAUSED
+            run.report_problem(AWAITED, text.format(names=names, seconds=timeouts.recovery_s))

@@ -80,6 +80,8 @@ ONCE_FAILED = {
     1800206308: "the only survivor had downloaded half of the recovered fragments",
     1800206407: "a site from a file cannot add its work in all fragments",
     1800206430: "a former source finishes on versions that another site has replaced",
+    1800209187: "an ordinary round and one of a recovery wait for each other's buffers",
+    1800209474: "the only source pauses for long with two fragments left",
 }
 STILL_FAIL = {
     1799800068: "the syncer crashes while it overwrites a survivor, which then becomes the source",

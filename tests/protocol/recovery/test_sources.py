@@ -5,6 +5,7 @@ The toy's weights count each site's tokens, so they show whose training a fragme
 
 import pytest
 
+from dd_lightning.syncer.saving import Saving
 from tests.support.fleet_churn import SAYS_LOSS, Churn
 from tests.support.fleet_unequal import Unequal
 
@@ -74,12 +75,13 @@ def test_a_second_crash_in_the_recovery_leaves_both_survivors_in_all_fragments()
     assert taken(run.run().check()) == ("1000", "1001")
 
 
-@pytest.mark.parametrize("blow", ["cut_link", "pause"])
-def test_the_recovery_waits_for_one_of_two_sources_that_is_briefly_away(blow):
+@pytest.mark.parametrize(("blow", "seconds"), [("cut_link", 20), ("pause", 100)])
+def test_the_recovery_waits_for_one_of_two_sources_that_is_away(blow, seconds):
     run = large_model(LARGE, LARGE).run(20)
     run.take_over(100, 0, 0)
-    getattr(until_recovered(run, 4), blow)(1, 20)
+    getattr(until_recovered(run, 4), blow)(1, seconds)
     assert taken(run.run().check()) == ("1000", "1001") and len(recoveries(run)) == 12
+    assert bool(run.said(["waits for 1001 to make a step"])) == (blow == "pause")
 
 
 @pytest.mark.parametrize("is_revoked", [False, True])
@@ -127,3 +129,41 @@ def test_a_fast_link_does_not_stand_in_for_a_thin_one_that_holds_many_more_steps
     churn.restart_syncer(0, 250)
     churn.sleep(0, 100)
     assert taken(churn.run().check()) == ("1001",)
+
+
+def test_a_source_whose_work_a_lost_syncer_has_merged_weighs_as_much_as_the_other():
+    """It has applied some recovered fragments only a few steps before the second crash."""
+    run = large_model(LARGE, LARGE).run(20)
+    run.take_over(100, 0, 42)
+    until_recovered(run, 10).restart_syncer(0, 2)
+    assert taken(run.run().check()) == ("1000", "1001")
+    assert all(min(row["weights"]) == max(row["weights"]) for row in recoveries(run)[-12:])
+
+
+def test_the_steps_during_a_slow_recovery_are_sent_in_all_bits_and_a_stop_waits_for_them():
+    churn = Churn([2 * THIN], steps=600).run(60)
+    churn.restart_syncer(0, 5)
+    saving = Saving(until_recovered(churn, 3).syncer.core.checkpoints, churn.now, 90, recovers=True)
+    assert any(saving.advance(churn.run(at_s).now) for at_s in range(int(churn.now), 700))
+    saved = [weights.sum().item() for weights in churn.syncer.saved["theta"]]
+    assert not saving.error and max(saved) - min(saved) < 72
+    uploads = churn.syncer.events("contribution")
+    assert {row["bits"] for row in uploads if row["bits"] and row["steps"] > 100} == {4}
+
+
+def test_poorer_reserves_do_not_take_back_the_warning_of_a_lost_source():
+    run = large_model(LARGE, LARGE, LARGE, steps=500).run(20)
+    run.take_over(300, 0, 0, 0)
+    for site in (1, 2):
+        run.pause(site, 170)
+    until_recovered(run, 4).replace_machine(0, 1)
+    assert run.run().check().said(SAYS_LOSS) and not run.said(["are recovered"])
+
+
+def test_a_source_is_no_longer_said_to_be_left_out_once_it_is_back():
+    run = Unequal([LARGE, LARGE], steps=30, parameters=10**9, budget_tokens=900_000).run(20)
+    run.take_over(200, 0, 0)
+    run.replace_machine(1, 200)
+    until_recovered(run, 4).cut_link(0, 45)
+    assert "came with" in str(run.run(run.now + 40).syncer.core.status(run.now)["warnings"])
+    assert "came with" not in str(run.run(run.now + 30).syncer.core.status(run.now)["warnings"])
