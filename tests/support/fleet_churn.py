@@ -134,8 +134,9 @@ class Process(DecodingLife):
             return self.leave(now)
         if reason:
             assert "other machines have taken its place" in reason, reason
-            (site,) = (site for site, one in churn.sites.items() if one is self.machine)
-            churn.replace_machine(site, 1)
+            # Its site may have a successor already.
+            for site in [site for site, one in churn.sites.items() if one is self.machine]:
+                churn.replace_machine(site, 1)
         super().kill(now)
 
 

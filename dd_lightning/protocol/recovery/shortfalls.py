@@ -224,6 +224,8 @@ class Shortfalls:
         furthest = max(merged.values(), default=0) + min(own, default=0)
         follows = run.config.algorithm.shares_clock and holder.bound == BY_STEPS
         slowness = run.sizes.slowness_of(holder.learner) if follows else None
+        if follows and merged:  # it may have begun far into the run, on weights that lacked that
+            furthest = max(furthest, min(reached, holder.join.start_step) + min(own))
         if slowness and merged:
             # A slow learner's schedule moves by several steps with each of its own.
             skipped = round((slowness * PACE_ERROR - 1) * max(own))

@@ -82,9 +82,16 @@ ONCE_FAILED = {
     1800206430: "a former source finishes on versions that another site has replaced",
     1800209187: "an ordinary round and one of a recovery wait for each other's buffers",
     1800209474: "the only source pauses for long with two fragments left",
+    1800211074: "one fragment of a source lacks merges that the checkpoint has",
+    1800211184: "only a new site is left, and nobody knows how quick it is",
 }
 STILL_FAIL = {
     1799800068: "the syncer crashes while it overwrites a survivor, which then becomes the source",
+    1800211065: "a crash ends a slow recovery, and new sites stand in for its thin source",
+    1800211289: "the source dies, and the thin links of its successors bring them in by turns",
+    1800211301: "after two rollbacks, thin links lose more steps in their applies than is allowed",
+    1800211328: "the only site that trains is overwritten by downloads that take many steps",
+    1800211419: "the syncer crashes when a late survivor has downloaded a third of the model",
 }
 
 
