@@ -412,7 +412,10 @@ class LearnerLink:
             self._send_progress(now)
 
     def goodbye(self, reason: str) -> None:
-        """The learner leaves now."""
+        """The learner leaves now. It first reports its last steps, so that its successor does not
+        draw their batches again."""
+        if self.progress.fresh and self._finish is None:
+            self._send_progress(self.progress.due_s(heartbeat_s=0.0))
         self.send(Goodbye(generation=0, reason=reason))
         self._drop(ENDED)
 

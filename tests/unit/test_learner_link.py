@@ -362,6 +362,16 @@ def test_goodbye_ends_it():
     assert link.take() == []
 
 
+def test_steps_that_are_not_reported_yet_come_before_the_goodbye():
+    link = attached()
+    link.report(HELD, 3.0, step_seconds=0.1)
+    link.report(JoinState(HELD.step + 1, HELD.odometer, (), (), 77), 3.0, step_seconds=0.1)
+    assert [report.step for report in sent(link)] == [HELD.step]
+    link.goodbye("evicted")
+    report, goodbye = sent(link)
+    assert (report.step, report.data_position, goodbye.reason) == (HELD.step + 1, 77, "evicted")
+
+
 def test_the_connect_deadline_names_address_attempts_and_cause():
     link = new_link()
     link.connection_failed("refused", 1.0)
