@@ -25,16 +25,19 @@ class Ancestry:
         """All weights in a merge descend from the version before it, or from that one's parent.
 
         A re-anchor goes on from the line of a checkpoint instead, and never has fewer merges.
-        It `may_replace` that line only once the run has said so.
+        One of its sources must be on that line, unless the run has said that it `may_replace` it.
         """
         fragment = merge.fragment
         assert merge.version[1] > before[1]
         bases = [one.header.base for one in used if merge.reanchor or not one.header.bits]
         start = self.loaded.get(merge.epoch, {fragment: (merge.epoch, 0)})[fragment]
         ancestors = self.line(fragment, start if merge.reanchor else before)[:2]
-        for base in bases:
-            is_longer = merge.reanchor and (base[1] >= before[1] or may_replace)
-            assert is_longer or set(ancestors) & set(self.line(fragment, base)), (
-                f"fragment {fragment}: weights on {base} are merged into {before}"
-            )
+        on_the_line = [
+            (merge.reanchor and (base[1] >= before[1] or may_replace))
+            or set(ancestors) & set(self.line(fragment, base))
+            for base in bases
+        ]
+        assert (any if merge.reanchor else all)(on_the_line), (
+            f"fragment {fragment}: weights on {bases} are merged into {before}"
+        )
         self.parents[fragment, merge.version] = max(bases) if merge.reanchor else before

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from statistics import fmean
+from statistics import fmean, median
 
 from dd_lightning.algorithm import contribution_weight
 from dd_lightning.protocol import holding
@@ -58,7 +58,8 @@ def next_merge(run: RestartedRun, fragment: int, uploads: Sequence[Contribution]
         return ordinary
     sources = survivors.plan.sources if survivors.plan else choose_sources(run, uploads)
     of_sources = [upload for upload in leading if upload.learner in sources]
-    best = lineage.uploaded(lineage.richest(of_sources))
+    richest = lineage.richest(of_sources)
+    best = lineage.uploaded(richest)
     takes = []
     tokens = best.inherited
     otherwise = lineage.contents(fragment).tokens
@@ -66,8 +67,9 @@ def next_merge(run: RestartedRun, fragment: int, uploads: Sequence[Contribution]
         held = lineage.uploaded(upload)
         is_source = sources.get(upload.learner) == upload.incarnation and not upload.work.bits
         # An earlier failure may have left single fragments of a source far behind its others.
-        is_behind = best.inherited - held.inherited > MARGIN * held.own + FAR * round_tokens(run)
-        is_behind |= lineage.continues(fragment, best) and not is_admitted
+        lags = survivors.standings.lags(run.members[upload.learner], run.members[richest.learner])
+        is_behind = lags[fragment] > median(lags) + 1
+        is_behind |= best.inherited - held.inherited > MARGIN * held.own + FAR * round_tokens(run)
         takes.append(is_source and not is_behind)
         if takes[-1]:
             tokens += held.own

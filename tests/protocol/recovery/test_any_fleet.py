@@ -84,6 +84,8 @@ ONCE_FAILED = {
     1800209474: "the only source pauses for long with two fragments left",
     1800211074: "one fragment of a source lacks merges that the checkpoint has",
     1800211184: "only a new site is left, and nobody knows how quick it is",
+    1800300841: "a second source had not yet got two fragments of the first recovery",
+    1800300463: "a checkpoint has one recovered fragment, which a late source lacks",
 }
 STILL_FAIL = {
     1799800068: "the syncer crashes while it overwrites a survivor, which then becomes the source",
