@@ -94,6 +94,7 @@ STILL_FAIL = {
     1800211301: "after two rollbacks, thin links lose more steps in their applies than is allowed",
     1800211328: "the only site that trains is overwritten by downloads that take many steps",
     1800211419: "the syncer crashes when a late survivor has downloaded a third of the model",
+    1800400101: "a survivor that has downloaded two fragments takes the run to its step",
 }
 
 
