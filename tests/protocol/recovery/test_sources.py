@@ -102,8 +102,9 @@ def test_a_much_richer_survivor_that_returns_in_the_middle_begins_the_recovery_a
     run = large_model(LARGE, LARGE, steps=400).run(20)
     run.take_over(200, 0, 36)
     run.pause(0, 190)
-    assert 0 < len(recoveries(run.run(255))) < 12
-    assert taken(run.run().check()) == ("1001",)
+    before = len(recoveries(run.run(255)))
+    assert 0 < before < 10 and taken(run.run().check()) == ("1001",)
+    assert len(recoveries(run)) <= before + 2 + 12  # two more may be merged before its return
 
 
 def test_a_reserve_keeps_its_whole_model_and_supplies_all_fragments_once_the_source_is_gone():
