@@ -6,9 +6,11 @@ every rank alike. All collectives are issued by the training thread.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import itertools
 import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -139,6 +141,7 @@ class Group:
         if module is not None and not gloo:
             _connect_devices(module)
         self._control = None if gloo else gloo_group(timeout)
+        _TO_CLOSE.add(self)
         self._timeout, self._in_section = timeout, False
         self._patience_s = PATIENCE_S if timeout is None else timeout.total_seconds() / 4
         self._ordered_s = 0.0
@@ -203,6 +206,13 @@ class Group:
     def another(self) -> dist.ProcessGroup:
         """A process group of the same ranks for another thread; every rank calls it."""
         return gloo_group(self._timeout)
+
+    def close(self) -> None:
+        """Destroy the gloo group that this object has made, and wait for its threads to end."""
+        control, self._control = self._control, None
+        if control is not None:
+            with contextlib.suppress(ValueError):  # the script has destroyed all process groups
+                dist.destroy_process_group(control)
 
     # ------------------------------------------------------------------ rank 0
 
@@ -275,7 +285,9 @@ class Group:
         """Wait for the others, but not long: who ends first cuts the connections of those who have
         not read everything."""
         reached = dist.all_reduce(_integers([0]), group=self._control, async_op=True)
+        _TO_CLOSE.discard(self)  # a rank that hangs would hold `close` up for the group's timeout
         reached.wait(timedelta(seconds=KNOWN_S))
+        _TO_CLOSE.add(self)
 
     # ------------------------------------------------------------------ tensors
 
@@ -329,3 +341,14 @@ class Group:
 
     def _path(self, tensor: Tensor) -> dist.ProcessGroup | None:
         return self._control if tensor.device.type == "cpu" else None
+
+
+_TO_CLOSE: weakref.WeakSet[Group] = weakref.WeakSet()
+
+
+@atexit.register
+def _close_all() -> None:
+    """Gloo's threads release a collective's tensors after it has returned, and need the GIL for
+    that. If the interpreter is shutting down by then, a finished rank dies of SIGABRT."""
+    for group in list(_TO_CLOSE):
+        group.close()

@@ -30,3 +30,7 @@ for file in sorted(Path(__file__).parent.glob("conf/task/*.yaml")):
     )
     trainer.fit(module, data)
 assert not [name for name in sys.modules if name.startswith("dd_lightning.lab.")]
+# All is written. If the interpreter shut down while a thread of gloo still releases the tensors of
+# the last collective, torch would abort the process (pytorch/pytorch#190489).
+sys.stdout.flush()
+os._exit(0)
