@@ -41,6 +41,8 @@ class Advice:
         self.run, self.schedule = run, schedule
         # by learner and fragment: the round and the step
         self.snapshots: dict[str, dict[int, tuple[RoundKey, int]]] = run.by_learner({})
+        # by learner: its generation, and the overwritten steps that a warning has named in that
+        self._overwritten: dict[str, tuple[int, int]] = run.by_learner({})
         self.latency = MovingAverage()  # snapshot to apply, in steps
         self.began: tuple[int, int] | None = None  # run clock and merges at the first merge seen
         self._began_s = 0.0
@@ -85,7 +87,13 @@ class Advice:
             made, tokens = message.step, message.odometer
         steps = (message.tokens_before - message.tokens) * made // max(1, tokens)
         is_long = steps * run.step_s > config.timeouts.round / 2
-        if is_long and steps > ROUNDS_SEEN * config.algorithm.sync_every and not message.reload:
+        generation, named = self._overwritten.get(member.learner, (0, 0))
+        least = ROUNDS_SEEN * config.algorithm.sync_every
+        if generation == member.generation:  # a slow download overwrites ever more
+            least += named
+        if is_long and steps > least and not message.reload:
+            self._overwritten[member.learner] = (member.generation, steps)
+            run.end_problem(f"overwritten {member.learner}")
             run.warn_once(
                 f"overwritten {member.learner}",
                 f"about {steps} steps of learner {member.learner} are not in the model: the global "

@@ -482,10 +482,16 @@ class Churn:
     def least_training(self):
         """Each apply discards the steps that were made while the fragment travelled.
 
-        That is one step, unless all links are thin. Over a third of a round would be kept.
+        That is one step, unless links are thin. Over a third of a round would be kept. Rounds may
+        wait for the thinnest link, which counts only as far as the toy has seen steps discarded.
         """
-        travelled = max(1, 2 * min(machine.spec.transfer for machine in self.sites.values()))
-        return self.steps * (1 - min(1 / 3, travelled / self.sync_every))
+
+        def discarded(transfer_s):
+            return self.steps * min(1 / 3, max(1, 2 * transfer_s) / self.sync_every)
+
+        least = discarded(min(machine.spec.transfer for machine in self.sites.values()))
+        most = discarded(self.strict.slowest_s)
+        return self.steps - max(least, min(most, float(self.strict.jitter.max())))
 
     def said(self, words):
         rows = self.syncer.events("warning") + self.syncer.events("note")
@@ -532,7 +538,7 @@ class Churn:
         assert self.is_over and self.syncer.done.status == "finished", self.syncer.done
         for name, machine in self.machines.items():  # a few rounds' work may be overwritten
             named = self.named(rf"(\d+) steps of learner {name} are (?:not in the model|missing)")
-            own = sum(map(sum, named))
+            own = max(map(sum, named), default=0)
             assert machine.fall <= 5 * self.sync_every + own + self.named_loss, (name, machine.fall)
         self.strict.ended()
         worth = self.syncer.worth

@@ -142,7 +142,8 @@ class RunProgress:
         """Take a learner's first position, and return where its own steps would take the run.
 
         The run jumps to a learner that has trained through an outage, if its weights can be used.
-        Else the run stays at the step of its weights, and the learner's schedule goes back.
+        Else the run stays at the step of its weights, and the learner's schedule goes back. It also
+        goes back over steps that it has skipped, and that none of its fragments holds.
         """
         run = self.run
         position = member.pace.position
@@ -155,6 +156,9 @@ class RunProgress:
             return min(position, run.progress)
         if member.join.continues and self.speed.is_small(member):
             position = min(position, max(run.progress, self.speed.step_by_tokens(member)))
+        if member.join.continues and self.speed.follows(member) and position > run.progress:
+            skipped = run.shortfalls.lacking_in_all(member, position)
+            position = max(run.progress, position - skipped)
         if member.join.continues and (is_ahead or is_alone):
             self._jump(position, None if is_outdated else member)
         return position

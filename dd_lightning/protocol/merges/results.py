@@ -65,7 +65,7 @@ class Results:
             age = min(run.members[held.learner].step - held.work.step for held in used)
             before = run.lineage.contents(fragment)
             source = round_.source
-            run.recovery.merged(fragment, used, merge.reanchor)
+            run.recovery.merged(fragment, used, source is not None)
             step = max(before.step, run.progress - max(0, age))
             run.lineage.merged(merge, used, step, run.links.stretch, run.links.adapts)
             run.shortfalls.merged(fragment, before.tokens, source, merge.reanchor)

@@ -163,7 +163,7 @@ class Course:
     def _can_add_its_work(self, member: Member) -> bool:
         """Return whether a learner's own work is recent enough to be added, in all fragments."""
         run = self.run
-        return all(
+        return run.survivors.standings.has_even_work(member) and all(
             can_keep_work(run, member, fragment)
             and holding.is_as_joined(member, fragment)
             and member.unmerged_steps(fragment) >= NEAR * run.config.algorithm.sync_every

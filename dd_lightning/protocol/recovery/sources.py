@@ -15,7 +15,7 @@ from dd_lightning.protocol import holding
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Contribution
 from dd_lightning.protocol.recovery.catching_up import can_keep_work
-from dd_lightning.protocol.recovery.lineage import FAR, MARGIN, MOST_LAG, Next
+from dd_lightning.protocol.recovery.lineage import FAR, MARGIN, MOST_LAG, Next, Weights
 from dd_lightning.protocol.recovery.standings import round_tokens
 from dd_lightning.protocol.recovery.survivors import RestartedRun
 
@@ -65,17 +65,34 @@ def next_merge(run: RestartedRun, fragment: int, uploads: Sequence[Contribution]
     otherwise = lineage.contents(fragment).tokens
     for upload, is_admitted in zip(uploads, ordinary.takes, strict=True):
         held = lineage.uploaded(upload)
-        is_source = sources.get(upload.learner) == upload.incarnation and not upload.work.bits
-        # An earlier failure may have left single fragments of a source far behind its others.
+        is_source = sources.get(upload.learner) == upload.incarnation
         lags = survivors.standings.lags(run.members[upload.learner], run.members[richest.learner])
-        is_behind = lags[fragment] > median(lags) + 1
-        is_behind |= best.inherited - held.inherited > MARGIN * held.own + FAR * round_tokens(run)
-        takes.append(is_source and not is_behind)
+        is_behind = _is_behind(run, held, best, lags[fragment] - median(lags))
+        takes.append(is_source and survivors.is_as_held(upload) and not is_behind)
         if takes[-1]:
             tokens += held.own
         elif is_admitted and survivors.plan is None:
             otherwise += held.own
     return lineage.reanchor(fragment, best, tuple(takes)) if tokens > otherwise else ordinary
+
+
+def _is_behind(run: RestartedRun, held: Weights, best: Weights, extra_lag: float) -> bool:
+    """Return whether an earlier failure has left this fragment of a survivor too far behind.
+
+    `extra_lag` is by how much it lags more than that survivor's other fragments.
+    """
+    lacking = best.inherited - held.inherited
+    return extra_lag > 1 or lacking > MARGIN * held.own + FAR * round_tokens(run)
+
+
+def _is_torn(run: RestartedRun, member: Member, leader: Member, fragments: Sequence[int]) -> bool:
+    """Return whether only some of these fragments of a learner could go with the leader's."""
+    held_by = run.lineage.held_by
+    lags = run.survivors.standings.lags(member, leader)
+    return any(
+        _is_behind(run, held_by(member, index), held_by(leader, index), lags[index] - median(lags))
+        for index in fragments
+    )
 
 
 def reweighed(run: RestartedRun, uploads: Sequence[Contribution]) -> tuple[Contribution, ...]:
@@ -109,7 +126,7 @@ def choose_sources(run: RestartedRun, uploads: Sequence[Contribution]) -> dict[s
         return is_thin and links.holds_up(member, list(survivors.equals(member, leading)))
 
     def tokens_of(member: Member) -> int:
-        return sum(survivors.standings.tokens(member))
+        return min(survivors.standings.tokens(member))
 
     quick = [member for member in leading if not holds_up(member)]
     leader = max(quick, key=tokens_of)
@@ -121,6 +138,7 @@ def choose_sources(run: RestartedRun, uploads: Sequence[Contribution]) -> dict[s
     for upload in uploads:
         member = run.members[upload.learner]
         is_left_out = holds_up(member) or _would_dilute(run, member, richest, fragments)
+        is_left_out = is_left_out or _is_torn(run, member, leader, fragments)
         if member is leader or (_goes_with(run, member, leader, fragments) and not is_left_out):
             chosen[upload.learner] = upload.incarnation
     return chosen

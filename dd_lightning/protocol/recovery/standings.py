@@ -86,6 +86,11 @@ class Standings:
             for fragment, held in enumerate(self._brought[member.learner])
         ]
 
+    def has_even_work(self, member: Member) -> bool:
+        """Return whether all fragments hold about equally many of the learner's own steps."""
+        own = [steps for _, steps in self._steps(member)]
+        return max(own) - min(own) <= max(most_missed_steps(self.run), MOST_MISSED_SHARE * max(own))
+
     def lags(self, member: Member, leader: Member) -> list[float]:
         """Return by how many steps each fragment is behind the leader's; 1 is the most that is
         harmless."""

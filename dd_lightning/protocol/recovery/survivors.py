@@ -135,15 +135,19 @@ class Survivors:
         is_ahead = any(self.has_trained_on(member, fragment) for fragment in fragments)
         return is_ahead or self.carries_any(member)
 
-    def brings(self, upload: Contribution) -> bool:
-        """Return whether a contribution holds weights that are to replace the global fragment."""
+    def is_as_held(self, upload: Contribution) -> bool:
+        """Return whether a contribution holds whole weights that no download has overwritten."""
         header = upload.work
         member = self.run.members[upload.learner]
         is_held = header.base[0] < self.run.epoch or holding.is_withheld(member, header.fragment)
-        if header.bits or not is_held:
+        return is_held and not header.bits
+
+    def brings(self, upload: Contribution) -> bool:
+        """Return whether a contribution holds weights that are to replace the global fragment."""
+        if not self.is_as_held(upload):
             return False
         weights = self.run.lineage.uploaded(upload)
-        return self._leads(upload.learner, upload.incarnation, header.fragment, weights)
+        return self._leads(upload.learner, upload.incarnation, upload.work.fragment, weights)
 
     def fits(self, member: Member, fragment: int, merges_first: int = 0) -> bool:
         """Return whether the learner's weights may enter an outer step, after so many merges."""

@@ -127,14 +127,14 @@ def test_a_survivor_that_dies_with_the_syncer_during_the_recovery_is_named():
     assert "lacks the steps from 0 to" in warning
 
 
-def test_lost_steps_are_named_also_if_a_second_crash_comes_before_the_first_recovery_merge():
+def test_lost_steps_are_trained_again_if_a_second_crash_comes_before_the_first_recovery_merge():
     """Only the new machine is left. Its schedule has moved on, and its weights are of step 0."""
     churn = crashed([GOOD, THIN], 300).run(196)
     assert churn.sites[0].life.position > 150 and not reanchors(churn)
     churn.restart_syncer(0, 5)
     churn.replace_machine(1, 5)
-    (warning,) = churn.run().check().said(SAYS_LOSS)
-    assert "lacks the steps from 0 to" in warning
+    assert not churn.run().check().said(SAYS_LOSS)
+    assert min(churn.syncer.worth) > 0.75 * 300
 
 
 def crashed_while_a_site_sleeps():
