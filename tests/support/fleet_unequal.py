@@ -23,7 +23,8 @@ class JudgedSteps(Steps):
         if machine.rollbacks_at_start != machine.churn.rollbacks:
             return
         if self.life.gave_up_in not in (None, self.life.fleet.epoch) and not self.life.training:
-            machine.churn.judge.gave_up(float(before.sum()), self.theta[fragment])
+            saved = machine.file["saved"][1][fragment]  # a broken download may have replaced it
+            machine.churn.judge.gave_up(float(saved.sum()), self.theta[fragment])
         elif machine.holds_a_model or machine.file:
             machine.churn.judge.overwritten(before, self.theta[fragment])
 

@@ -21,10 +21,16 @@ from dd_lightning.protocol.clock.follower import Follower as Follower
 from dd_lightning.protocol.clock.sizes import Size, reached_by_most, size_of
 from dd_lightning.protocol.clock.speed import RunSpeed, typical_step_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
-from dd_lightning.protocol.members import PAUSED, TRAINING, Member
+from dd_lightning.protocol.members import FINISHING, PAUSED, TRAINING, Member
 from dd_lightning.protocol.messages import Progress
+from dd_lightning.protocol.recovery.lineage import NEAR
 from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import RunState
+
+GOES_BACK = (
+    "no learner has brought the steps from {step} to {reached} back to this syncer, so the "
+    "schedule returns to step {step}, and the run trains them again"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,8 +148,7 @@ class RunProgress:
         """Take a learner's first position, and return where its own steps would take the run.
 
         The run jumps to a learner that has trained through an outage, if its weights can be used.
-        Else the run stays at the step of its weights, and the learner's schedule goes back. It also
-        goes back over steps that it has skipped, and that none of its fragments holds.
+        Else the run stays at the step of its weights, and the learner's schedule goes back.
         """
         run = self.run
         position = member.pace.position
@@ -156,9 +161,6 @@ class RunProgress:
             return min(position, run.progress)
         if member.join.continues and self.speed.is_small(member):
             position = min(position, max(run.progress, self.speed.step_by_tokens(member)))
-        if member.join.continues and self.speed.follows(member) and position > run.progress:
-            skipped = run.shortfalls.lacking_in_all(member, position)
-            position = max(run.progress, position - skipped)
         if member.join.continues and (is_ahead or is_alone):
             self._jump(position, None if is_outdated else member)
         return position
@@ -168,6 +170,30 @@ class RunProgress:
         if holder is not None and reached > self.run.progress and self.speed.counts_steps(holder):
             self.speed.count_missed(reached - self.run.progress)
         self.run.progress = max(self.run.progress, reached)
+
+    def go_back_to_the_weights(self) -> None:
+        """Before the first merge after a restart, give up the steps that its weights do not hold.
+
+        The run may have jumped to a survivor that has since been lost, or is not taken.
+        """
+        run = self.run
+        is_first = run.history.resumed and len(run.lineage.as_restored()) == len(run.versions)
+        # A rebuilt run does not know the step of its first weights.
+        if not is_first or run.start.rebuilt_ms or self.end or run.in_state(FINISHING):
+            return
+        holders = run.survivors.sources or run.live
+        if not (holders and all(map(self.speed.counts_steps, run.live))):
+            return
+        holder = max(holders, key=run.survivors.standings.furthest_step)
+        step = run.survivors.standings.furthest_step(holder)
+        usual = NEAR * run.config.algorithm.sync_every * run.links.stretch
+        if run.progress - step > usual + self.speed.tolerance(holder):
+            run.note(GOES_BACK.format(step=step, reached=run.progress))
+            run.progress = step
+            run.shortfalls.went_back(holder)
+            for member in run.live:
+                if member.pace.lead is not None:
+                    member.pace.lead = step
 
     def review(self, now: float) -> None:
         """Advance the run by the steps that were reported, and correct those who reported them."""

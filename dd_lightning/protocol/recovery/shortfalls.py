@@ -204,40 +204,24 @@ class Shortfalls:
         elif (run.merges or run.history.resumed) and reached - run.progress >= self._usual_steps:
             self._count_on(fragments, reached, is_held=False)
 
-    def lacking_in_all(self, holder: Member, reached: int) -> int:
-        """Return how many steps up to `reached` are in none of the learner's fragments."""
-        lacking = self._lacking_steps(holder, reached)
-        return min(lacking.values()) if len(lacking) == len(self.run.versions) else 0
+    def went_back(self, holder: Member) -> None:
+        """Count only on the steps of this learner, to which the run has gone back."""
+        self._claims.clear()
+        self.jumped(self.run.progress, holder)
+        for member in self.run.live:
+            if member.join.continues:
+                self._claim_surplus(member, range(len(member.versions)))
 
     def _claim_unrecovered(self, holder: Member, reached: int) -> list[int]:
-        """Claim and return the learner's fragments that lack many steps."""
-        run = self.run
-        step_tokens = run.sizes.batch_of(holder) / (self._slowness(holder) or 1)
-        found = self._lacking_steps(holder, reached)
-        for fragment, steps in found.items():
-            lacking = round(steps * step_tokens)
-            claim = self._claim(fragment)
-            claim.tokens = max(claim.tokens, run.lineage.held_by(holder, fragment).tokens + lacking)
-            claim.learner = claim.learner or holder.learner
-            claim.beyond = lacking if claim.learner == holder.learner else 0
-        return list(found)
-
-    def _follows(self, member: Member) -> bool:
-        return self.run.config.algorithm.shares_clock and member.bound == BY_STEPS
-
-    def _slowness(self, member: Member) -> float | None:
-        return self.run.sizes.slowness_of(member.learner) if self._follows(member) else None
-
-    def _lacking_steps(self, holder: Member, reached: int) -> dict[int, int]:
-        """Return the lack of each fragment that holds far fewer steps than the learner's others,
-        or than its schedule has `reached`.
+        """Claim and return the learner's fragments that hold far fewer steps than its others, or
+        than its schedule has `reached`.
 
         It has such weights if a crash has cut a recovery short. Under a token budget, the run's
         steps do not compare with a learner's, and lost tokens do not count toward the budget.
         """
         run = self.run
         if run.config.budget_tokens is not None:
-            return {}
+            return []
         own = [holder.work(fragment)[0] for fragment in range(len(holder.versions))]
         merged = {
             fragment: stated.step
@@ -246,20 +230,27 @@ class Shortfalls:
         }
         # Only the fewest own steps surely came after the last merge: a thin link keeps older ones.
         furthest = max(merged.values(), default=0) + min(own, default=0)
-        if self._follows(holder) and merged:
-            # It may have begun far into the run, on weights that lacked those steps.
-            furthest = max(furthest, min(reached, holder.join.start_step + min(own)))
-        if (slowness := self._slowness(holder)) and merged:
+        follows = run.config.algorithm.shares_clock and holder.bound == BY_STEPS
+        slowness = run.sizes.slowness_of(holder.learner) if follows else None
+        if follows and merged:  # it may have begun far into the run, on weights that lacked that
+            furthest = max(furthest, min(reached, holder.join.start_step) + min(own))
+        if slowness and merged:
             # A slow learner's schedule moves by several steps with each of its own.
             skipped = round((slowness * PACE_ERROR - 1) * max(own))
             furthest = max(furthest, reached - skipped)
         usual = FAR * run.config.algorithm.sync_every * run.links.stretch
-        held = {fragment: step + own[fragment] for fragment, step in merged.items()}
-        return {
-            fragment: furthest - step
-            for fragment, step in held.items()
-            if furthest - max(step, run.lineage.contents(fragment).step) > usual
-        }
+        found = []
+        for fragment, merged_step in merged.items():
+            step = merged_step + own[fragment]
+            if furthest - max(step, run.lineage.contents(fragment).step) > usual:
+                found.append(fragment)
+                lacking = round((furthest - step) * run.sizes.batch_of(holder) / (slowness or 1))
+                tokens = run.lineage.held_by(holder, fragment).tokens + lacking
+                claim = self._claim(fragment)
+                claim.tokens = max(claim.tokens, tokens)
+                claim.learner = claim.learner or holder.learner
+                claim.beyond = lacking if claim.learner == holder.learner else 0
+        return found
 
     def _count_on(self, fragments: Iterable[int], reached: int, is_held: bool) -> None:
         """Extend the claims to the step `reached`. `is_held` says that a learner has had it."""

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from operator import ge
 from typing import NamedTuple, Protocol
 
+from dd_lightning.protocol import holding
 from dd_lightning.protocol.bandwidth.links import Links
 from dd_lightning.protocol.clock.sizes import SizedRun, Sizes
 from dd_lightning.protocol.members import Member
@@ -74,6 +75,15 @@ class Standings:
         if not self.knows(member):
             return [run.lineage.contents(fragment).tokens for fragment in range(len(run.versions))]
         return [held.tokens + member.account.odometer for held in self._brought[member.learner]]
+
+    def furthest_step(self, member: Member) -> int:
+        """Return the step that the learner's richest fragment holds, by the steps it has made."""
+        found = []
+        for fragment, (brought, _) in enumerate(self._steps(member)):
+            newest = self.run.lineage.contents(fragment).step
+            merged = brought if holding.is_as_joined(member, fragment) else newest
+            found.append(max(newest, merged + member.unmerged_steps(fragment)))
+        return max(found)
 
     def _steps(self, member: Member) -> list[tuple[int, float]]:
         """Return each fragment's merged steps and the learner's own, both as steps of the run."""
