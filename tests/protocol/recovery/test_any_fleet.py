@@ -86,15 +86,20 @@ ONCE_FAILED = {
     1800211184: "only a new site is left, and nobody knows how quick it is",
     1800300841: "a second source had not yet got two fragments of the first recovery",
     1800300463: "a checkpoint has one recovered fragment, which a late source lacks",
-}
-STILL_FAIL = {
     1799800068: "the syncer crashes while it overwrites a survivor, which then becomes the source",
-    1800211065: "a crash ends a slow recovery, and new sites stand in for its thin source",
     1800211289: "the source dies, and the thin links of its successors bring them in by turns",
-    1800211301: "after two rollbacks, thin links lose more steps in their applies than is allowed",
+    1800211301: "after two rollbacks, rounds wait for thin links, whose applies discard steps",
     1800211328: "the only site that trains is overwritten by downloads that take many steps",
     1800211419: "the syncer crashes when a late survivor has downloaded a third of the model",
     1800400101: "a survivor that has downloaded two fragments takes the run to its step",
+    1800500099: "an evicted source returns from its file, and holds the only copy of two fragments",
+    1800500196: "rounds wait for a link that has become thin",
+    1800500391: "a broken download has replaced some of a file's weights",
+    1800500454: "the survivor that has led the schedule is lost before the first merge",
+}
+STILL_FAIL = {
+    1800211065: "a crash ends a slow recovery, and new sites stand in for its thin source",
+    1800500392: "after three crashes, all survivors hold fragments of different ages",
 }
 
 

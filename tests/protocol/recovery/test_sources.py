@@ -168,3 +168,12 @@ def test_a_source_is_no_longer_said_to_be_left_out_once_it_is_back():
     until_recovered(run, 4).cut_link(0, 45)
     assert "came with" in str(run.run(run.now + 40).syncer.core.status(run.now)["warnings"])
     assert "came with" not in str(run.run(run.now + 30).syncer.core.status(run.now)["warnings"])
+
+
+def test_an_evicted_source_that_returns_after_the_wait_completes_the_recovery_from_its_file():
+    run = large_model(LARGE, LARGE, steps=500).run(76)
+    run.take_over(5, 0, 150)
+    until_recovered(run, 10).evict(0, 100)
+    run.run(172).replace_machine(1, 5)
+    run.run().check()
+    assert run.tokens_of(0) > 0.9 * max(weights[0] for weights in run.syncer.theta)

@@ -1,0 +1,56 @@
+"""After a restart, the run trains again the steps that no survivor has brought back.
+
+The toy's weights count their steps, so they show whether the model holds its whole schedule.
+"""
+
+import pytest
+
+from tests.support.fleet_churn import SAYS_LOSS, Churn
+
+pytestmark = pytest.mark.property
+GOOD, THIN = 0.05, 1.5
+
+
+def led_by_a_survivor(steps=300, syncers=1):
+    """The syncer has only its first weights, and a new site has followed the thin survivor."""
+    churn = Churn([GOOD, THIN], syncers, steps).run(150)
+    churn.restart_syncer(0, 5)
+    churn.replace_machine(0, 5)
+    churn.run(190)
+    assert churn.sites[0].life.position > 150 and max(churn.syncer.worth) == 0
+    return churn
+
+
+@pytest.mark.parametrize(("syncers", "is_back_after_s"), [(1, 5), (3, 100)])
+def test_the_steps_of_a_survivor_that_dies_before_the_first_merge_are_trained_again(
+    syncers, is_back_after_s
+):
+    churn = led_by_a_survivor(syncers=syncers)
+    churn.replace_machine(1, is_back_after_s)
+    assert not churn.run().check().said(SAYS_LOSS)
+    assert min(churn.syncer.worth) > 0.85 * 300
+
+
+@pytest.mark.parametrize("steps", [197, 199, 201])
+def test_a_run_that_ends_before_it_can_go_back_says_that_it_fell_short(steps):
+    """The first merge comes at step 198, and the learner hears of it a step or two later."""
+    churn = led_by_a_survivor(steps)
+    churn.end_machine(churn.sites[1])
+    syncer = churn.run().syncer
+    assert (min(syncer.worth) > 0.85 * steps) == (steps == 201)
+    assert "fell short" in syncer.done.reason
+
+
+@pytest.mark.parametrize("seconds", [20, 100])
+def test_a_survivor_that_is_only_cut_off_takes_the_run_forward_again(seconds):
+    churn = led_by_a_survivor(400)
+    churn.cut_link(1, seconds)
+    assert not churn.run().check().said(SAYS_LOSS)
+    assert all(0.75 * 400 < worth < 1.1 * 400 for worth in churn.syncer.worth)
+    assert min(weights @ churn.sites[1].own for weights in churn.syncer.theta) > 75
+
+
+def test_no_schedule_goes_back_if_the_survivor_stays():
+    churn = led_by_a_survivor()
+    positions = [churn.run(at_s).sites[0].life.position for at_s in range(190, 290)]
+    assert positions == sorted(positions)
