@@ -228,7 +228,7 @@ class Learner(Pacing):
         """The run's position in the learning-rate schedule.
 
         It skips numbers in a slow or late learner, repeats them in a fast one, and goes back at a
-        rollback.
+        rollback, or if a crash has lost steps.
         """
         if self.has_left:
             return int(self._last_state["step"] + self._last_state["start_step"])
