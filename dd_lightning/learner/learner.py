@@ -79,7 +79,7 @@ IDLE = (
 )
 A_COPY = "this is a copy of a learner. Only the original takes part in the run."
 NOT_REPEATED = (
-    "its loop has ended at step {position} of {length} after a rollback, so the other steps are "
+    "its loop has ended at step {position} of {length} after {cause}, so the other steps are "
     "missing from its training. A loop repeats undone steps if only `max_steps` or `learner.done` "
     "ends it, and no number of epochs or batches."
 )
@@ -818,8 +818,12 @@ class Learner(Pacing):
         leads = self.group is None or self.group.leads
         if counter.in_the_middle and not counter.step_is_open:
             self._step_watch.ends_without_step(lambda: self.trail.has_moved, leads)
-        if is_early and self.extra_steps and any(syncer.rollbacks for syncer in session.syncers):
-            self._warn(NOT_REPEATED.format(position=session.steps, length=self.max_steps))
+        for syncer in session.syncers if is_early else ():
+            if syncer.follower.was_sent_back or (syncer.rollbacks and self.extra_steps):
+                cause = "a rollback" if syncer.rollbacks else "its schedule has gone back"
+                self._warn(
+                    NOT_REPEATED.format(position=session.steps, length=self.max_steps, cause=cause)
+                )
         withholds = self.holds_other_weights()
         if withholds and leads:
             self._warn(SWAPPED)

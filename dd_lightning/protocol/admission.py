@@ -86,11 +86,17 @@ class Admission:
             self._refuse(session, message, reason, now, retry_s=self.run.config.timeouts.lease)
             return None
         if message.learner not in self.run.arrivals.slots and not self._slots.give(message, now):
+            retry_s = self._slots.retry_s(now)
+            advice = (
+                "this learner waits for the slot of an absent one"
+                if retry_s
+                else "end one of them, or begin a run with a higher algorithm.max_learners"
+            )
             reason = (
                 f"all {self.run.config.num_data_slots} data slots are taken "
-                f"({', '.join(sorted(self.run.arrivals.slots))}); raise algorithm.max_learners"
+                f"({', '.join(sorted(self.run.arrivals.slots))}); {advice}"
             )
-            self._refuse(session, message, reason, now, retry_s=self._slots.retry_s(now))
+            self._refuse(session, message, reason, now, retry_s=retry_s)
             return None
         if holder is not None and holder.live:
             self.end(holder, LOST, "re-attached" if same_process else "taken over", now)

@@ -227,6 +227,9 @@ class Training(pl.LightningModule):
         options = {"max_steps": STEPS * (1 + self.has("two_optimizers"))}
         if self.has("max_epochs"):
             options = {"max_epochs": STEPS // BATCHES}
+        elif self.has("the_runs_epochs"):
+            options["max_epochs"] = STEPS // BATCHES
+            self.machine.options["start_epoch"] = "run"
         elif self.has("min_steps"):
             options["min_steps"] = options["max_steps"]
         if self.has("accumulation_ramp"):

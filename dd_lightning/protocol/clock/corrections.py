@@ -118,7 +118,7 @@ class Corrections:
         ahead = member.pace.position - self.speed.target(member)
         if before != member.pace.position or ahead <= 0 or self._is_in_overtime(member):
             return False
-        return self.run.config.budget_tokens is None or not self._has_to_go_back(member)
+        return not self._has_to_go_back(member)
 
     def _tolerance(self, member: Member) -> float:
         """Return this learner's `slack`. A budget allows more, since tokens are merged in lumps."""

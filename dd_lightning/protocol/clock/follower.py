@@ -13,6 +13,7 @@ class Follower:
 
     clock: Clock | None = None
     may_go_back: bool = False  # the session resets it once the schedule has moved
+    was_sent_back: bool = False
 
     def take(self, clock: Clock) -> bool:
         """Follow this clock from now on. Returns False for one that a newer one has overtaken."""
@@ -21,6 +22,7 @@ class Follower:
             return False
         self.clock = clock
         self.may_go_back |= clock.back
+        self.was_sent_back |= clock.back
         return True
 
     def position(self, step: int, before: int, max_steps: int | None) -> int:

@@ -133,6 +133,8 @@ class RunProgress:
             return
         if member.learner in self._undone and self._is_going_back(member, message, now):
             return
+        if pace.lead is None and member.state == PAUSED and not steps:
+            return
         if pace.lead is None:
             others = (peer for peer in self._voters(now) if peer is not member)
             pace.lead = self._catch_up(member, is_alone=not any(others))
@@ -174,14 +176,15 @@ class RunProgress:
     def go_back_to_the_weights(self) -> None:
         """Before the first merge after a restart, give up the steps that its weights do not hold.
 
-        The run may have jumped to a survivor that has since been lost, or is not taken.
+        The run may have jumped to a survivor that has since been lost, or is not taken. One that
+        has only paused can take the run forward again, as if it returned with its next step.
         """
         run = self.run
         is_first = run.history.resumed and len(run.lineage.as_restored()) == len(run.versions)
         # A rebuilt run does not know the step of its first weights.
         if not is_first or run.start.rebuilt_ms or self.end or run.in_state(FINISHING):
             return
-        holders = run.survivors.sources or run.live
+        holders = run.survivors.sources or [member for member in run.live if member.state != PAUSED]
         if not (holders and all(map(self.speed.counts_steps, run.live))):
             return
         holder = max(holders, key=run.survivors.standings.furthest_step)
@@ -192,8 +195,9 @@ class RunProgress:
             run.progress = step
             run.shortfalls.went_back(holder)
             for member in run.live:
-                if member.pace.lead is not None:
-                    member.pace.lead = step
+                is_pending = member.state != TRAINING and not run.survivors.is_source(member)
+                may_lead = is_pending and run.survivors.carries_any(member)
+                member.pace.lead = None if may_lead else step
 
     def review(self, now: float) -> None:
         """Advance the run by the steps that were reported, and correct those who reported them."""

@@ -41,8 +41,8 @@ ROLLBACK_MISSING = (
     "`dd-lightning rollback RUN --to-step {step}`"
 )
 DATA_REPEATS = (
-    "learner {learner} continues its data from a checkpoint. The model has kept later training, so "
-    "some of its batches since about step {saved} may be trained twice"
+    "learner {learner} continues its data from a checkpoint of the syncer. The model has kept "
+    "later training, so some of its batches since about step {saved} may be trained twice"
 )
 DATA_MAY_REPEAT = (
     "the model has regained training from before an earlier crash of the syncer. If learner "

@@ -199,3 +199,10 @@ def test_a_rollback_to_a_step_not_reached_or_to_damaged_weights_changes_nothing(
     assert main(["rollback", str(run), "--to-step", "30"]) == 2
     assert "is damaged" in capsys.readouterr().err
     assert read_history(run / "syncer") == history
+
+
+def test_a_late_learner_says_if_its_epochs_end_before_it_has_repeated_the_steps(play):
+    """It goes back by fewer steps than it has skipped at its start."""
+    run = play(Script(habits=("the_runs_epochs",)), Events(late_by=33, rollback=(50, 40)))
+    assert run.rates(1)[-1].position < STEPS - 1
+    assert any("learner 1: its loop has ended at step" in text for text in run.warnings)

@@ -100,6 +100,7 @@ ONCE_FAILED = {
 STILL_FAIL = {
     1800211065: "a crash ends a slow recovery, and new sites stand in for its thin source",
     1800500392: "after three crashes, all survivors hold fragments of different ages",
+    1800500406: "a site is cut off with three recovered fragments, and later becomes the source",
 }
 
 

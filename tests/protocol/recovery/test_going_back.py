@@ -54,3 +54,26 @@ def test_no_schedule_goes_back_if_the_survivor_stays():
     churn = led_by_a_survivor()
     positions = [churn.run(at_s).sites[0].life.position for at_s in range(190, 290)]
     assert positions == sorted(positions)
+
+
+def frozen_before_the_first_merge(seconds):
+    """The survivor stays connected, but makes no step. Two new sites soon hold as many tokens."""
+    churn = Churn([GOOD, GOOD, THIN], steps=400).run(150)
+    churn.restart_syncer(0, 5)
+    churn.replace_machine(0, 5)
+    churn.replace_machine(1, 5)
+    churn.run(160).sites[2].wakes_s = 160 + seconds
+    return churn
+
+
+def test_the_steps_of_a_survivor_that_freezes_and_then_dies_are_trained_again():
+    churn = frozen_before_the_first_merge(1000).run(240)
+    assert churn.sites[0].life.position == pytest.approx(max(churn.syncer.worth), abs=12)
+    churn.end_machine(churn.sites[2])
+    assert min(churn.run().check().syncer.worth) > 0.85 * 400
+
+
+@pytest.mark.parametrize("seconds", [40, 60])
+def test_the_steps_of_a_survivor_that_only_pauses_are_in_the_model_once(seconds):
+    churn = frozen_before_the_first_merge(seconds).run().check()
+    assert all(0.75 * 400 < worth < 1.1 * 400 for worth in churn.syncer.worth)
