@@ -267,7 +267,7 @@ class SyncerCore:
 
     def merged(self, merge: Merge, result: MergeResult, now: float) -> None:
         """`merge` has been carried out."""
-        self.progress.go_back_to_the_weights()
+        self.progress.follow_the_weights()
         self.results.merged(merge, result, now)
         self._keep_out(now)
         self.advice.merged(now)

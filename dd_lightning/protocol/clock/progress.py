@@ -28,8 +28,11 @@ from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import RunState
 
 GOES_BACK = (
-    "no learner has brought the steps from {step} to {reached} back to this syncer, so the "
+    "the weights with which the run goes on do not hold the steps from {step} to {reached}, so the "
     "schedule returns to step {step}, and the run trains them again"
+)
+GOES_FORWARD = (
+    "learner {learner} has brought lost steps back, so the schedule moves on to step {step}"
 )
 
 
@@ -61,6 +64,9 @@ class RunProgress:
         # learners that have stepped since the last review: their report, and position before it
         self._stepped: dict[str, tuple[Member, Progress, int]] = {}
         self._held_at: int | None = None  # the step of a rollback that this start ends for
+        self._steps_to_repeat = (
+            0  # by which this start has gone back, less those that were regained
+        )
 
     def begin_anew(self, position: int) -> None:
         """Reset the run's progress to `position`, as the syncer begins another training."""
@@ -133,8 +139,6 @@ class RunProgress:
             return
         if member.learner in self._undone and self._is_going_back(member, message, now):
             return
-        if pace.lead is None and member.state == PAUSED and not steps:
-            return
         if pace.lead is None:
             others = (peer for peer in self._voters(now) if peer is not member)
             pace.lead = self._catch_up(member, is_alone=not any(others))
@@ -173,31 +177,50 @@ class RunProgress:
             self.speed.count_missed(reached - self.run.progress)
         self.run.progress = max(self.run.progress, reached)
 
-    def go_back_to_the_weights(self) -> None:
-        """Before the first merge after a restart, give up the steps that its weights do not hold.
+    def follow_the_weights(self) -> None:
+        """Before a merge that decides with which weights the run goes on, move to their step.
 
-        The run may have jumped to a survivor that has since been lost, or is not taken. One that
-        has only paused can take the run forward again, as if it returned with its next step.
+        These are the first merge after a restart, and those of a recovery. The run may have jumped
+        to a survivor that has since been lost, or new sites have trained on while a source paused.
         """
         run = self.run
         is_first = run.history.resumed and len(run.lineage.as_restored()) == len(run.versions)
         # A rebuilt run does not know the step of its first weights.
-        if not is_first or run.start.rebuilt_ms or self.end or run.in_state(FINISHING):
+        if run.start.rebuilt_ms or self.end or not (is_first or run.survivors.sources):
             return
-        holders = run.survivors.sources or [member for member in run.live if member.state != PAUSED]
-        if not (holders and all(map(self.speed.counts_steps, run.live))):
+        holders = run.survivors.sources or run.in_state(TRAINING)
+        is_by_steps = all(map(self.speed.counts_steps, run.live))
+        if not (holders and is_by_steps) or run.in_state(FINISHING):
             return
-        holder = max(holders, key=run.survivors.standings.furthest_step)
-        step = run.survivors.standings.furthest_step(holder)
+        holder = max(holders, key=lambda member: max(self._steps_to_go_on_with(member)))
+        steps = self._steps_to_go_on_with(holder)
+        step = max(steps)
         usual = NEAR * run.config.algorithm.sync_every * run.links.stretch
-        if run.progress - step > usual + self.speed.tolerance(holder):
+        usual += self.speed.tolerance(holder)
+        # A slow source skips steps all the time, which must not set the run back again and again.
+        if run.progress - step > usual and (is_first or self.speed.slowness(holder) <= 1):
             run.note(GOES_BACK.format(step=step, reached=run.progress))
+            self._steps_to_repeat += run.progress - step
             run.progress = step
             run.shortfalls.went_back(holder)
-            for member in run.live:
-                is_pending = member.state != TRAINING and not run.survivors.is_source(member)
-                may_lead = is_pending and run.survivors.carries_any(member)
-                member.pace.lead = None if may_lead else step
+        elif (back := min(min(steps) - run.progress, self._steps_to_repeat)) > usual:
+            run.note(GOES_FORWARD.format(learner=holder.learner, step=run.progress + back))
+            self._steps_to_repeat -= back
+            self._jump(run.progress + back, holder)
+        else:
+            return
+        for member in run.live:
+            member.pace.lead = run.progress
+
+    def _steps_to_go_on_with(self, holder: Member) -> list[int]:
+        """Return each fragment's step, once this learner's weights are merged or recovered."""
+        run = self.run
+        steps = run.survivors.standings.steps_held(holder)
+        for fragment, held in enumerate(steps):
+            catches_up = run.survivors.catch_ups.is_due(holder, fragment)
+            if catches_up or not run.survivors.is_source(holder):
+                steps[fragment] = max(held, run.lineage.contents(fragment).step)
+        return steps
 
     def review(self, now: float) -> None:
         """Advance the run by the steps that were reported, and correct those who reported them."""

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from dd_lightning.protocol import holding
+from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Contribution
 from dd_lightning.protocol.recovery.catching_up import can_catch_up, can_keep_work
@@ -25,6 +26,10 @@ class RecoveringRun(RestartedRun, Protocol):
 
     shortfalls: Shortfalls
     recovery_wait: RecoveryWait
+
+
+def _holds_a_model(member: Member) -> bool:
+    return NOTHING_HELD not in member.versions
 
 
 class Course:
@@ -50,7 +55,7 @@ class Course:
             self._let_catch_up(member, plan)
         elif self._is_clearly_richer(member):
             self.begin({member.learner: member.join.incarnation})
-        elif self._holds_an_outage(member):
+        elif _holds_a_model(member):
             plan.reserves.setdefault(member.learner, False)
 
     def weigh(self, member: Member) -> None:
@@ -102,16 +107,6 @@ class Course:
         found += [lineage.held_by(member, fragment) for member in carriers]
         return max(found, key=lambda weights: weights.tokens)
 
-    def _holds_an_outage(self, member: Member) -> bool:
-        """Return whether the learner has returned with much training that the model lacks."""
-        lineage = self.run.lineage
-        return any(
-            member.unmerged_steps(fragment) >= NEAR * self.run.config.algorithm.sync_every
-            or lineage.held_by(member, fragment).inherited > lineage.contents(fragment).tokens
-            for fragment in range(len(member.versions))
-            if holding.is_withheld(member, fragment) or holding.is_as_joined(member, fragment)
-        )
-
     def has_missed_recovery(self, member: Member) -> bool:
         """Return whether many steps of a returning learner are lost in some fragment, because that
         has gone on without it. Its other fragments must not add those steps either."""
@@ -144,7 +139,7 @@ class Course:
         reserves = {
             member.learner: self._can_add_its_work(member)
             for member in run.live
-            if member.learner not in sources and self._holds_an_outage(member)
+            if member.learner not in sources and _holds_a_model(member)
         }
         plan = survivors.plan = Plan(sources, remaining, reserves)
         # After a claim, the checkpoint that keeps the replaced work has been seen to.

@@ -292,7 +292,7 @@ class Shortfalls:
             self._narrow_gap(fragment, source.tokens - without)
             self._narrow_claim(fragment, before)
             self._clear_given_up()
-            if source.inherited > before and not self._has_later_merges:
+            if source.inherited > before:
                 self._outrun_data_positions(source_start)
         if self._has_later_merges:
             for learner in self._repeating:
@@ -337,12 +337,12 @@ class Shortfalls:
     def _outrun_data_positions(self, source_start: int) -> None:
         """Note that the weights are now newer than the checkpoint's positions in the data."""
         run = self.run
-        self._has_later_merges = True
-        for slot in range(run.config.num_data_slots):
+        for slot in () if self._has_later_merges else range(run.config.num_data_slots):
             self._behind.setdefault(slot, self._saved_step)
+        self._has_later_merges = True
         for member in run.live:  # it may have begun under a start that has left no checkpoint
             if min((start for start, _ in member.join.versions), default=0) > source_start:
-                run.note(DATA_MAY_REPEAT.format(learner=member.learner))
+                run.note_once(DATA_MAY_REPEAT.format(learner=member.learner))
 
     def _missing(self, fragment: int) -> int:
         run = self.run

@@ -76,14 +76,14 @@ class Standings:
             return [run.lineage.contents(fragment).tokens for fragment in range(len(run.versions))]
         return [held.tokens + member.account.odometer for held in self._brought[member.learner]]
 
-    def furthest_step(self, member: Member) -> int:
-        """Return the step that the learner's richest fragment holds, by the steps it has made."""
+    def steps_held(self, member: Member) -> list[int]:
+        """Return the step that each of the learner's fragments holds, by the steps it has made."""
         found = []
         for fragment, (brought, _) in enumerate(self._steps(member)):
             newest = self.run.lineage.contents(fragment).step
             merged = brought if holding.is_as_joined(member, fragment) else newest
-            found.append(max(newest, merged + member.unmerged_steps(fragment)))
-        return max(found)
+            found.append(merged + member.unmerged_steps(fragment))
+        return found
 
     def _steps(self, member: Member) -> list[tuple[int, float]]:
         """Return each fragment's merged steps and the learner's own, both as steps of the run."""

@@ -4,7 +4,7 @@ A *survivor* is a learner that has trained through an outage, and holds those we
 or in its own checkpoint. `lineage.py` has the rules by which weights are compared.
 
 A recovery takes one fragment after the other, which lasts long over a thin link. So that all get
-the same training, it has one `Plan`: the same *sources* supply every fragment. Any other survivor
+the same training, it has one `Plan`: the same *sources* supply every fragment. Any other learner
 is a *reserve*. It keeps its model whole until the recovery is over, and is judged only then.
 """
 
@@ -49,7 +49,7 @@ class Plan:
     Attributes:
         sources: for each learner whose weights it takes, the process that holds them.
         remaining: the fragments that the sources have yet to supply.
-        reserves: for each other survivor, whether it adds its own work to the result afterwards.
+        reserves: for each other learner, whether it adds its own work to the result afterwards.
         missed_since_s: since when each absent source is waited for.
     """
 

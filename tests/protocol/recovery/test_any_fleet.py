@@ -95,12 +95,14 @@ ONCE_FAILED = {
     1800500099: "an evicted source returns from its file, and holds the only copy of two fragments",
     1800500196: "rounds wait for a link that has become thin",
     1800500391: "a broken download has replaced some of a file's weights",
+    1800500392: "two crashes interrupt a recovery, through which new sites have trained",
+    1800500406: "a new site is cut off in the middle of a recovery, and later becomes the source",
     1800500454: "the survivor that has led the schedule is lost before the first merge",
 }
 STILL_FAIL = {
     1800211065: "a crash ends a slow recovery, and new sites stand in for its thin source",
-    1800500392: "after three crashes, all survivors hold fragments of different ages",
-    1800500406: "a site is cut off with three recovered fragments, and later becomes the source",
+    1800500243: "a site is cut off in its download of the recovered model, and becomes the source",
+    1800500405: "two crashes follow a slow recovery, and the run ends without its thin source",
 }
 
 

@@ -77,3 +77,27 @@ def test_the_steps_of_a_survivor_that_freezes_and_then_dies_are_trained_again():
 def test_the_steps_of_a_survivor_that_only_pauses_are_in_the_model_once(seconds):
     churn = frozen_before_the_first_merge(seconds).run().check()
     assert all(0.75 * 400 < worth < 1.1 * 400 for worth in churn.syncer.worth)
+
+
+@pytest.mark.parametrize("link", [0.3, THIN])
+def test_all_fragments_hold_the_whole_schedule_although_the_source_pauses_in_the_middle(link):
+    """A new site trains through the pause, on weights that the recovery then replaces."""
+    churn = Churn([GOOD, link], steps=450).run(150)
+    churn.restart_syncer(0, 5)
+    churn.replace_machine(0, 5)
+    while not any(row["reanchor"] for row in churn.syncer.events("merge")[-1:]):
+        churn.run(churn.heap[0][0])
+    churn.sites[1].wakes_s = churn.now + 100
+    worth = churn.run().check().syncer.worth
+    assert min(worth) > 0.85 * 450 and max(worth) < 450
+
+
+def test_the_schedule_moves_forward_again_if_the_steps_are_recovered_after_a_second_crash():
+    churn = Churn([GOOD, GOOD, THIN], steps=450).run(150)
+    churn.restart_syncer(0, 5)
+    churn.replace_machine(0, 15)
+    churn.replace_machine(1, 15)
+    churn.run(179).cut_link(2, 100)
+    churn.run(243).restart_syncer(0, 5)
+    worth = churn.run().check().syncer.worth
+    assert min(worth) > 0.85 * 450 and max(worth) < 450
