@@ -288,7 +288,8 @@ class Admission:
             outbox=FragmentOffers(arrived=dict(enumerate(message.received))),
         )
         resumes = member.welcome["resumes"] = message.saved is not None and message.continues
-        is_behind = run.history.resumed and not message.generation and not resumes
+        has_begun = message.generation and message.odometer  # a crash may end its first download
+        is_behind = run.history.resumed and not has_begun and not resumes
         if is_behind and slot not in run.positions.confirmed:
             run.shortfalls.resumes_data(member)
         member.data_position, begins_at = run.positions.admit(

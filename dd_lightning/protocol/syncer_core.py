@@ -19,6 +19,7 @@ from dd_lightning.protocol.actions import Action, Merge, MergeResult, SetInitial
 from dd_lightning.protocol.admission import REVOKED, Admission
 from dd_lightning.protocol.bandwidth.stalls import Stalls
 from dd_lightning.protocol.clock.progress import RunProgress
+from dd_lightning.protocol.clock.realignment import Realignment
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.data.data_comparison import DataComparison
 from dd_lightning.protocol.delivery.first_download import FirstDownload
@@ -102,6 +103,7 @@ class SyncerCore:
         self.intake = Intake(self.run, self.rounds)
         self.results = Results(self.run, self.rounds, self.intake)
         self.progress = RunProgress(self.run)
+        self.realignment = Realignment(self.progress)
         self.admission = Admission(self.run, self.rounds, self.progress)
         self.schedule = Schedule(self.run, self.rounds)
         self.checkpoints = Checkpoints(self.run, self.rounds)
@@ -267,7 +269,7 @@ class SyncerCore:
 
     def merged(self, merge: Merge, result: MergeResult, now: float) -> None:
         """`merge` has been carried out."""
-        self.progress.follow_the_weights()
+        self.realignment.before_merge()
         self.results.merged(merge, result, now)
         self._keep_out(now)
         self.advice.merged(now)

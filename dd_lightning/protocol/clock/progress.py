@@ -21,19 +21,10 @@ from dd_lightning.protocol.clock.follower import Follower as Follower
 from dd_lightning.protocol.clock.sizes import Size, reached_by_most, size_of
 from dd_lightning.protocol.clock.speed import RunSpeed, typical_step_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
-from dd_lightning.protocol.members import FINISHING, PAUSED, TRAINING, Member
+from dd_lightning.protocol.members import PAUSED, TRAINING, Member
 from dd_lightning.protocol.messages import Progress
-from dd_lightning.protocol.recovery.lineage import NEAR
 from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import RunState
-
-GOES_BACK = (
-    "the weights with which the run goes on do not hold the steps from {step} to {reached}, so the "
-    "schedule returns to step {step}, and the run trains them again"
-)
-GOES_FORWARD = (
-    "learner {learner} has brought lost steps back, so the schedule moves on to step {step}"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,59 +159,15 @@ class RunProgress:
         if member.join.continues and self.speed.is_small(member):
             position = min(position, max(run.progress, self.speed.step_by_tokens(member)))
         if member.join.continues and (is_ahead or is_alone):
-            self._jump(position, None if is_outdated else member)
+            self.jump(position, None if is_outdated else member)
         return position
 
-    def _jump(self, reached: int, holder: Member | None) -> None:
+    def jump(self, reached: int, holder: Member | None) -> None:
+        """Move the run on to this step. `holder` has those steps, if a learner has."""
         self.run.shortfalls.jumped(reached, holder)
         if holder is not None and reached > self.run.progress and self.speed.counts_steps(holder):
             self.speed.count_missed(reached - self.run.progress)
         self.run.progress = max(self.run.progress, reached)
-
-    def follow_the_weights(self) -> None:
-        """Before a merge that decides with which weights the run goes on, move to their step.
-
-        These are the first merge after a restart, and those of a recovery. The run may have jumped
-        to a survivor that has since been lost, or new sites have trained on while a source paused.
-        """
-        run = self.run
-        is_first = run.history.resumed and len(run.lineage.as_restored()) == len(run.versions)
-        # A rebuilt run does not know the step of its first weights.
-        if run.start.rebuilt_ms or self.end or not (is_first or run.survivors.sources):
-            return
-        holders = run.survivors.sources or run.in_state(TRAINING)
-        is_by_steps = all(map(self.speed.counts_steps, run.live))
-        if not (holders and is_by_steps) or run.in_state(FINISHING):
-            return
-        holder = max(holders, key=lambda member: max(self._steps_to_go_on_with(member)))
-        steps = self._steps_to_go_on_with(holder)
-        step = max(steps)
-        usual = NEAR * run.config.algorithm.sync_every * run.links.stretch
-        usual += self.speed.tolerance(holder)
-        # A slow source skips steps all the time, which must not set the run back again and again.
-        if run.progress - step > usual and (is_first or self.speed.slowness(holder) <= 1):
-            run.note(GOES_BACK.format(step=step, reached=run.progress))
-            self._steps_to_repeat += run.progress - step
-            run.progress = step
-            run.shortfalls.went_back(holder)
-        elif (back := min(min(steps) - run.progress, self._steps_to_repeat)) > usual:
-            run.note(GOES_FORWARD.format(learner=holder.learner, step=run.progress + back))
-            self._steps_to_repeat -= back
-            self._jump(run.progress + back, holder)
-        else:
-            return
-        for member in run.live:
-            member.pace.lead = run.progress
-
-    def _steps_to_go_on_with(self, holder: Member) -> list[int]:
-        """Return each fragment's step, once this learner's weights are merged or recovered."""
-        run = self.run
-        steps = run.survivors.standings.steps_held(holder)
-        for fragment, held in enumerate(steps):
-            catches_up = run.survivors.catch_ups.is_due(holder, fragment)
-            if catches_up or not run.survivors.is_source(holder):
-                steps[fragment] = max(held, run.lineage.contents(fragment).step)
-        return steps
 
     def review(self, now: float) -> None:
         """Advance the run by the steps that were reported, and correct those who reported them."""

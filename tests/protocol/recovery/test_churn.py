@@ -370,3 +370,10 @@ def test_drawn_fleets(seed):
 @each_seed(slow=1, first=60, once_failed=[1798976164, 1798976165, 1798989609])
 def test_long_drawn_fleets(seed):
     play(drawn_churn(seed, steps=2500, blows=12), is_large=seed % 2)
+
+
+def test_repeated_data_is_named_also_if_a_second_crash_ends_the_new_sites_first_download():
+    churn = crashed([0.3, 0.3], 300).run(188)
+    assert not churn.sites[0].holds_a_model
+    churn.restart_syncer(0, 5)
+    assert churn.run().check().said(SAYS_REPEAT)
