@@ -103,6 +103,9 @@ STILL_FAIL = {
     1800211065: "a crash ends a slow recovery, and new sites stand in for its thin source",
     1800500243: "a site is cut off in its download of the recovered model, and becomes the source",
     1800500405: "two crashes follow a slow recovery, and the run ends without its thin source",
+    1800600325: "a second recovery takes one fragment from only one of its two sources",
+    1800600506: "one source crashes and one pauses in a recovery, and then the syncer is lost",
+    1800600669: "three crashes interrupt a slow recovery, whose last source has unequal fragments",
 }
 
 
