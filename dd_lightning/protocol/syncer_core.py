@@ -19,7 +19,6 @@ from dd_lightning.protocol.actions import Action, Merge, MergeResult, SetInitial
 from dd_lightning.protocol.admission import REVOKED, Admission
 from dd_lightning.protocol.bandwidth.stalls import Stalls
 from dd_lightning.protocol.clock.progress import RunProgress
-from dd_lightning.protocol.clock.realignment import Realignment
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.data.data_comparison import DataComparison
 from dd_lightning.protocol.delivery.first_download import FirstDownload
@@ -56,6 +55,7 @@ from dd_lightning.protocol.model.fates import FateReport
 from dd_lightning.protocol.model.model_files import FilesCollector
 from dd_lightning.protocol.model.remarks import Remarks
 from dd_lightning.protocol.recovery.lineage import MOST_LAG
+from dd_lightning.protocol.recovery.realignment import Realignment
 from dd_lightning.protocol.recovery.replacement import Replacement
 from dd_lightning.protocol.rounds import PATIENCE, Rounds
 from dd_lightning.protocol.run_state import RunState, Start, SyncerPlugin
