@@ -8,7 +8,7 @@ made while a source paused. The schedule then goes back, and the run trains them
 from __future__ import annotations
 
 from dd_lightning.protocol.clock.progress import RunProgress
-from dd_lightning.protocol.members import FINISHING, TRAINING, Member
+from dd_lightning.protocol.members import FINISHING, PAUSED, TRAINING, Member
 from dd_lightning.protocol.recovery.lineage import NEAR
 
 GOES_BACK = (
@@ -41,7 +41,8 @@ class Realignment:
         usual = NEAR * run.config.algorithm.sync_every * run.links.stretch + speed.tolerance(holder)
         # A slow source skips steps all the time, which must not set the run back again and again.
         if run.progress - max(steps) > usual and (is_first or speed.slowness(holder) <= 1):
-            self._go_back(max(steps), holder)
+            if not self._has_richer_reserve(holder):
+                self._go_back(max(steps), holder)
         elif (regained := min(min(steps) - run.progress, self._steps_to_repeat)) > usual:
             self._go_forward(run.progress + regained, holder)
 
@@ -52,6 +53,16 @@ class Realignment:
         if run.start.rebuilt_ms or self.progress.end or run.in_state(FINISHING):
             return False
         return all(map(self.progress.speed.counts_steps, run.live))
+
+    def _has_richer_reserve(self, holder: Member) -> bool:
+        """Return whether a waiting learner holds more tokens, and may yet replace these weights."""
+        survivors = self.run.survivors
+        least = min(survivors.standings.tokens(holder))
+        return any(
+            survivors.is_reserve(member) and min(survivors.standings.tokens(member)) > least
+            for member in self.run.live
+            if member.state != PAUSED
+        )
 
     def _steps_with(self, holder: Member) -> list[int]:
         """Return each fragment's step, once this learner's weights are merged or recovered."""

@@ -332,6 +332,17 @@ def test_that_warning_ends_when_another_learner_brings_the_training_back():
     assert "had given up" not in str(run.core.status(run.now)["warnings"])
 
 
+def test_no_schedule_goes_back_to_a_small_source_while_a_richer_survivor_waits_its_turn():
+    run = Run("delayed")
+    run.cut_off(0)
+    run.train(LONG)
+    run.come_back(0)
+    run.crash()
+    reached = run.sites[0].position
+    run.heal()
+    assert run.sites[0].position >= reached + 3 * SHORT
+
+
 if __name__ == "__main__":
     for variant in VARIANTS:
         print(variant, try_orders(Run(variant), int(sys.argv[1])), "orders")
