@@ -132,11 +132,14 @@ class Corrections:
         return member.pace.position - self.speed.target(member) > 3 * self._tolerance(member)
 
     def _brings_tokens(self, member: Member) -> bool:
-        """Return whether the learner is back from an outage with tokens that the budget lacks.
+        """Return whether the learner brings training that the budget or the schedule lacks.
 
         It then seems ahead of its target only until its weights are merged.
         """
-        return self.run.config.budget_tokens is not None and member.is_returning
+        run = self.run
+        if run.config.budget_tokens is not None:
+            return member.is_returning
+        return run.survivors.may_bring_steps_back(member)
 
     def _holds_budget(self, member: Member) -> bool:
         """Return whether the learner's own weights would meet the budget, once they are merged."""

@@ -55,9 +55,6 @@ class RunProgress:
         # learners that have stepped since the last review: their report, and position before it
         self._stepped: dict[str, tuple[Member, Progress, int]] = {}
         self._held_at: int | None = None  # the step of a rollback that this start ends for
-        self._steps_to_repeat = (
-            0  # by which this start has gone back, less those that were regained
-        )
 
     def begin_anew(self, position: int) -> None:
         """Reset the run's progress to `position`, as the syncer begins another training."""

@@ -24,9 +24,6 @@ class Realignment:
     def __init__(self, progress: RunProgress) -> None:
         self.progress = progress
         self.run = progress.run
-        # The run never moves forward by more than it has gone back: the own steps of a fast learner
-        # are more than the run's.
-        self._steps_to_repeat = 0
 
     def before_merge(self) -> None:
         """Move the run if it is far from the step of the weights that this merge keeps."""
@@ -39,11 +36,14 @@ class Realignment:
         holder = max(holders, key=lambda member: max(self._steps_with(member)))
         steps = self._steps_with(holder)
         usual = NEAR * run.config.algorithm.sync_every * run.links.stretch + speed.tolerance(holder)
+        # The run never moves forward by more than it has gone back: the own steps of a fast learner
+        # are more than the run's.
+        regained = min(min(steps) - run.progress, run.survivors.steps_to_repeat)
         # A slow source skips steps all the time, which must not set the run back again and again.
         if run.progress - max(steps) > usual and (is_first or speed.slowness(holder) <= 1):
             if not self._has_richer_reserve(holder):
                 self._go_back(max(steps), holder)
-        elif (regained := min(min(steps) - run.progress, self._steps_to_repeat)) > usual:
+        elif regained > usual:
             self._go_forward(run.progress + regained, holder)
 
     @property
@@ -77,14 +77,14 @@ class Realignment:
     def _go_back(self, step: int, holder: Member) -> None:
         run = self.run
         run.note(GOES_BACK.format(step=step, reached=run.progress))
-        self._steps_to_repeat += run.progress - step
+        run.survivors.steps_to_repeat += run.progress - step
         run.progress = step
         run.shortfalls.went_back(holder)
         self._count_on_from_here()
 
     def _go_forward(self, step: int, holder: Member) -> None:
         self.run.note(GOES_FORWARD.format(learner=holder.learner, step=step))
-        self._steps_to_repeat -= step - self.run.progress
+        self.run.survivors.steps_to_repeat -= step - self.run.progress
         self.progress.jump(step, holder)
         self._count_on_from_here()
 

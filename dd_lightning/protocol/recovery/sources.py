@@ -87,12 +87,13 @@ def _is_behind(run: RestartedRun, held: Weights, best: Weights, extra_lag: float
 
 def _is_torn(run: RestartedRun, member: Member, leader: Member, fragments: Sequence[int]) -> bool:
     """Return whether only some of these fragments of a learner could go with the leader's."""
-    held_by = run.lineage.held_by
-    lags = run.survivors.standings.lags(member, leader)
-    return any(
-        _is_behind(run, held_by(member, index), held_by(leader, index), lags[index] - median(lags))
-        for index in fragments
-    )
+    for one, other in ((member, leader), (leader, member)):
+        lags = run.survivors.standings.lags(one, other)
+        for index in fragments:
+            held, best = run.lineage.held_by(one, index), run.lineage.held_by(other, index)
+            if _is_behind(run, held, best, lags[index] - median(lags)):
+                return True
+    return False
 
 
 def reweighed(run: RestartedRun, uploads: Sequence[Contribution]) -> tuple[Contribution, ...]:

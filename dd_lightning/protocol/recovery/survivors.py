@@ -68,6 +68,7 @@ class Survivors:
         claims: the processes that may replace merged work in the next recovery, by learner.
         has_new_rival: weights may replace merged work that no checkpoint keeps yet.
         is_keeping: a merge waits for that checkpoint.
+        steps_to_repeat: by how many steps the schedule has gone back, less those it has regained.
     """
 
     def __init__(self, run: RestartedRun) -> None:
@@ -75,6 +76,7 @@ class Survivors:
         self.plan: Plan | None = None
         self.claims: dict[str, str] = run.by_learner({})
         self.has_new_rival = self.is_keeping = False
+        self.steps_to_repeat = 0
         self.standings = Standings(run)
         self.catch_ups = CatchUps(run)
 
@@ -130,6 +132,14 @@ class Survivors:
 
     def carries_any(self, member: Member) -> bool:
         return any(self.carries(member, fragment) for fragment in holding.withheld_from(member))
+
+    def may_bring_steps_back(self, member: Member) -> bool:
+        """Return whether a recovery of the learner's weights would move the schedule forward."""
+        run = self.run
+        if not (self.steps_to_repeat and self.carries_any(member)):
+            return False
+        near = NEAR * run.config.algorithm.sync_every
+        return min(self.standings.steps_held(member)) > run.progress + near
 
     def holds_unrecovered_work(self, member: Member) -> bool:
         """Return whether the model lacks the learner's work of an outage, or of a slow recovery."""
@@ -214,12 +224,16 @@ class Survivors:
         return self.carries(member, fragment) and not (has_come or is_blocked)
 
     def lacks_source(self, fragment: int, uploads: Sequence[Contribution]) -> bool:
-        """Return whether a merge of these uploads would leave a recovery half done."""
+        """Return whether a merge of these uploads would leave a recovery half done.
+
+        A round stops waiting for a learner that makes its last step, so the next one must take it.
+        """
         run = self.run
         given = [run.members[upload.learner] for upload in uploads]
         for member in run.in_state(FINISHING):
             is_left_out = all(peer is not member for peer in given) and not member.released
-            if is_left_out and self.has_trained_on(member, fragment):
+            is_due = self.has_trained_on(member, fragment) or self.hands_in_soon(member, fragment)
+            if is_left_out and is_due:
                 return True
         return any(
             self.owes(member, fragment)

@@ -98,12 +98,13 @@ ONCE_FAILED = {
     1800500392: "two crashes interrupt a recovery, through which new sites have trained",
     1800500406: "a new site is cut off in the middle of a recovery, and later becomes the source",
     1800500454: "the survivor that has led the schedule is lost before the first merge",
+    1800500405: "the richest survivor makes its last step during its first upload",
+    1800600325: "a survivor is far ahead of the leader in half of its fragments",
+    1800700474: "one of three sources makes its last step during an upload",
 }
 STILL_FAIL = {
     1800211065: "a crash ends a slow recovery, and new sites stand in for its thin source",
     1800500243: "a site is cut off in its download of the recovered model, and becomes the source",
-    1800500405: "two crashes follow a slow recovery, and the run ends without its thin source",
-    1800600325: "a second recovery takes one fragment from only one of its two sources",
     1800600506: "one source crashes and one pauses in a recovery, and then the syncer is lost",
     1800600669: "three crashes interrupt a slow recovery, whose last source has unequal fragments",
 }

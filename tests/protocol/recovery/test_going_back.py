@@ -56,9 +56,9 @@ def test_no_schedule_goes_back_if_the_survivor_stays():
     assert positions == sorted(positions)
 
 
-def frozen_before_the_first_merge(seconds):
+def frozen_before_the_first_merge(seconds, steps=400):
     """The survivor stays connected, but makes no step. Two new sites soon hold as many tokens."""
-    churn = Churn([GOOD, GOOD, THIN], steps=400).run(150)
+    churn = Churn([GOOD, GOOD, THIN], steps=steps).run(150)
     churn.restart_syncer(0, 5)
     churn.replace_machine(0, 5)
     churn.replace_machine(1, 5)
@@ -79,6 +79,17 @@ def test_the_steps_of_a_survivor_that_only_pauses_are_in_the_model_once(seconds)
     assert all(0.75 * 400 < worth < 1.1 * 400 for worth in churn.syncer.worth)
 
 
+@pytest.mark.parametrize(("steps", "crash_s"), [(180, 203), (400, 210)])
+def test_no_step_is_trained_twice_if_the_syncer_crashes_again_as_the_survivor_goes_on(
+    steps, crash_s
+):
+    """The second syncer knows that the schedule has gone back. The third one does not."""
+    churn = frozen_before_the_first_merge(40, steps).run(crash_s)
+    assert churn.sites[0].life.position < 50
+    churn.restart_syncer(0, 5)
+    assert all(0.85 * steps < worth < steps for worth in churn.run().check().syncer.worth)
+
+
 @pytest.mark.parametrize("link", [0.3, THIN])
 def test_all_fragments_hold_the_whole_schedule_although_the_source_pauses_in_the_middle(link):
     """A new site trains through the pause, on weights that the recovery then replaces."""
@@ -92,7 +103,7 @@ def test_all_fragments_hold_the_whole_schedule_although_the_source_pauses_in_the
     assert min(worth) > 0.85 * 450 and max(worth) < 450
 
 
-def test_the_schedule_moves_forward_again_if_the_steps_are_recovered_after_a_second_crash():
+def test_the_steps_of_a_survivor_that_is_cut_off_through_a_second_crash_are_in_the_model_once():
     churn = Churn([GOOD, GOOD, THIN], steps=450).run(150)
     churn.restart_syncer(0, 5)
     churn.replace_machine(0, 15)
