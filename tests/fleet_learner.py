@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from dd_lightning import __version__
 from dd_lightning.protocol import Contribution, CutLink, LearnerCore, LearnerLink, StateLink
 from dd_lightning.protocol import learner_link as link_
 from dd_lightning.protocol import messages as msg
@@ -116,6 +117,7 @@ class Life:
         join = msg.Join(
             learner=self.name, incarnation=self.incarnation, number=0, tensors=tensors,
             dtype="float64", step=self.step0, host="h", pid=1, takeover=self.takeover,
+            release=__version__,
         )  # fmt: skip
         if self.part is not None:
             join = self.fleet.cuts.join_of(self, join)

@@ -788,8 +788,9 @@ class LearnerCore:
         """A snapshot of the fragment, with what no merge has yet."""
         state = self.fragments[index]
         values = self.values.read(index)
-        # the syncer keeps no values of earlier epochs that a difference could be taken from
-        as_delta = self.deltas and not as_values and state.version[0] == self.epoch
+        # The syncer keeps no values of earlier epochs that a difference could be taken from. What
+        # it asks for in `bits`, it adds to its newest version.
+        as_delta = self.deltas and not as_values and (bits > 0 or state.version[0] == self.epoch)
         as_delta = as_delta and state.anchor is not None  # resumed weights have none
         full_bits = full_allowance(self.algorithm.codec).bits
         bits = (bits or full_bits * state.has_kept) if as_delta else 0

@@ -292,6 +292,13 @@ class RunClock:
         fastest = sorted((member.own_steps for member in training), reverse=True)[: self.quorum]
         return max(min(self.value, self.furthest), min(fastest, default=0))
 
+    def count_outage(self, member: Member, steps: int) -> None:
+        """Count the steps that a learner has made while nobody could reach the syncer. The next
+        merge of each fragment then spans that time, and takes all of their work."""
+        self.value += steps
+        if member.clock_base is not None:
+            member.clock_base += steps
+
     def update(self, training: Iterable[Member]) -> int:
         """Look at the learners. Those far behind are raised, so that they do not hold it back once
         the others have left; with nobody training it stands still."""

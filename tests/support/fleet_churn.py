@@ -391,8 +391,11 @@ class Churn:
         self.strict.cuts_off(life)
         self.at(self.now + seconds, lambda _: self.strict.comes_back(life))
 
-    def sleep(self, site, seconds):
+    def pause(self, site, seconds):
         self.sites[site].wakes_s = self.now + seconds
+
+    def sleep(self, site, seconds):
+        self.pause(site, seconds)
         self.cut_link(site, seconds)
 
     def stop_and_resume(self, after_s, sites_after_s=0):

@@ -201,7 +201,10 @@ class StrictJudge:
         """Each step of the schedule is in the model, unless an event has destroyed it.
 
         If it is destroyed in some fragments, the run may go on from a model that lacks it in all.
+        It may also train that step again, but the poorest fragment holds none twice.
         """
+        most = self.churn.steps * self.churn.step + USUAL_ROUNDS * self.round
+        assert held.min() <= most, f"the fragments hold too much: {held.round().tolist()}"
         least = self.churn.least_training - USUAL_ROUNDS * self.round
         assert held.min() + (self.destroyed + self.void).max() >= least, (
             f"the fragments hold {held.round().tolist()}; destroyed: {self.destroyed.tolist()}"

@@ -127,9 +127,6 @@ class Unequal(Churn):
             machine.file = {"saved": machine.life.save(), "position": machine.life.position}
         self.replace_machine(site, after_s)
 
-    def pause(self, site, seconds):
-        self.sites[site].wakes_s = self.now + seconds
-
     def fill_disk(self, index, seconds):
         self.syncer.full_until_s = self.now + seconds
 

@@ -111,6 +111,9 @@ class Link:
     least_rtt_s: float = math.inf
     margin_s: float = 0.0  # by which recent uploads took longer than its speed explains
     codec_s: float = 0.0  # the part of a transfer in which the learner encodes or decodes
+    # By fragment, the number of the version that a recovery has made without this learner. The age
+    # of its own work counts from that version, until it applies a new one.
+    left_out_of: dict[int, int] = field(default_factory=dict)
 
     def latency_s(
         self, direction: Direction, rtt_s: float, full: Allowance = FULL, stretch: float = 1.0
@@ -405,6 +408,8 @@ class Links:
         epoch, held = member.versions[fragment]
         run = self.run
         most = run.config.algorithm.max_stale
+        if (recovered := self.of(member).left_out_of.get(fragment)) is not None:
+            return run.versions[fragment][1] - recovered > most + MERGES_APART
         if holding.is_as_joined(member, fragment):
             if member.has_missed_recovery:
                 return True

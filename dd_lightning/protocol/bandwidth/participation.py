@@ -105,7 +105,8 @@ def upload_bits(run: RunState, member: Member, fragment: int) -> int:
     bits = part.bits or (run.links.full.bits if fragment in part.kept else 0)
     if bits and run.survivors.has_trained_on(member, fragment):
         bits = run.links.full.bits  # fewer would round away many rounds of work
-    return bits if member.versions[fragment][0] == run.epoch else 0
+    is_left_out = fragment in run.links.of(member).left_out_of
+    return bits if member.versions[fragment][0] == run.epoch or is_left_out else 0
 
 
 def _skips(run: RunState, member: Member, fragment: int, number: int, now: float) -> bool:

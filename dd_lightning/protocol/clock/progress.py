@@ -153,8 +153,12 @@ class RunProgress:
         is_outdated = member.join.continues and not (is_ahead or is_usable)
         if is_outdated and self.speed.follows(member):
             return min(position, run.progress)
+        if member.join.continues and run.survivors.steps_to_repeat:  # it has missed that set-back
+            position = min(position, max(run.progress, *run.survivors.standings.steps_held(member)))
         if member.join.continues and self.speed.is_small(member):
             position = min(position, max(run.progress, self.speed.step_by_tokens(member)))
+        if member.join.continues and is_alone and not is_outdated:
+            run.clock.count_outage(member, max(0, position - run.progress))
         if member.join.continues and (is_ahead or is_alone):
             self.jump(position, None if is_outdated else member)
         return position

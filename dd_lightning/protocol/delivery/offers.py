@@ -41,6 +41,7 @@ class Offers:
     def applied(self, member: Member, fragment: int, version: Version) -> None:
         """Record that the learner has applied a newer version than it was known to hold."""
         member.versions[fragment] = version
+        self.run.links.of(member).left_out_of.pop(fragment, None)
         self.exchanged(member, fragment)
         if self.run.survivors.has_caught_up(member, fragment):
             holding.change(member, fragment, Event.MISSED)
@@ -198,9 +199,14 @@ class Offers:
 
     def _overwrites_late_work(self, member: Member, fragment: int) -> bool:
         """Whether the newest version was planned without the work that the learner has brought
-        back, as when it joins during the merge. It then waits for the next version."""
+        back, as when it joins during the merge. It then waits for the next version.
+
+        So does one that a recovery has left out. On top of the sources' steps, its own steps of the
+        same time would put this fragment far ahead of its others.
+        """
         is_late = has_late_work(self.run, member, fragment) and not member.finals
-        return is_late and not self.downloads.copies.keeps(member, fragment)
+        is_left_out = fragment in self.run.links.of(member).left_out_of
+        return is_late and (is_left_out or not self.downloads.copies.keeps(member, fragment))
 
     @staticmethod
     def _was_left_out(member: Member, round_: Round) -> bool:

@@ -2,8 +2,7 @@
 
 A thin link may have left some of a source's fragments on old versions. Taking those would undo
 merges, and overwriting them would lose the outage's training. So the source catches up, and then
-uploads the result like its other fragments. A survivor that a recovery has left out catches up
-afterwards, and uploads only its own work.
+uploads the result like its other fragments.
 """
 
 from __future__ import annotations

@@ -10,12 +10,14 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from dd_lightning.protocol import holding
+from dd_lightning.protocol.defaults.older_learners import is_old
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Contribution
 from dd_lightning.protocol.recovery.catching_up import can_catch_up, can_keep_work
 from dd_lightning.protocol.recovery.lineage import FAR, NEAR, Weights
 from dd_lightning.protocol.recovery.shortfalls import Shortfalls
+from dd_lightning.protocol.recovery.sources import would_dilute
 from dd_lightning.protocol.recovery.standings import round_tokens
 from dd_lightning.protocol.recovery.survivors import AT_HAND, Plan, RestartedRun
 from dd_lightning.protocol.recovery.waiting import RecoveryWait
@@ -178,11 +180,29 @@ class Course:
     def review(self) -> list[Member]:
         """End the recovery if nothing more can come. Returns the learners that have a new part."""
         plan = self.run.survivors.plan
-        if plan is not None and not self._goes_on(plan):
-            self._end(plan)
+        if plan is not None:
+            self._set_aside_laggards(plan)
+            if not self._goes_on(plan):
+                self._end(plan)
         changed = [member for member in self._changed if member.live]
         self._changed = []
         return changed
+
+    def _set_aside_laggards(self, plan: Plan) -> None:
+        """Make a reserve of each source that has paused for so long that it would dilute the
+        remaining fragments. The recovered ones get the others' steps of that time in full."""
+        survivors = self.run.survivors
+        sources = [member for member in survivors.sources if member.live]
+        at_hand = [member for member in sources if member.state in AT_HAND]
+        if len(sources) < 2 or not (at_hand and plan.remaining):
+            return
+        richest = max(at_hand, key=lambda member: min(survivors.standings.tokens(member)))
+        for member in sources:
+            if would_dilute(self.run, member, richest, sorted(plan.remaining)):
+                del plan.sources[member.learner]
+                plan.missed_since_s.pop(member.learner, None)
+                plan.reserves[member.learner] = True
+                survivors.catch_ups.forget(member)
 
     def _goes_on(self, plan: Plan) -> bool:
         run = self.run
@@ -217,13 +237,14 @@ class Course:
                 self._let_add_its_work(member)
 
     def _let_add_its_work(self, member: Member) -> None:
-        """Let a reserve keep its work on the recovered fragments, unless it replaces them now.
+        """Let a reserve upload its own work as a thin link does, unless it replaces the model now.
 
-        Work on a recent version needs no such step: it is uploaded as a thin link's is.
+        Before 0.9.0, a learner answers with its weights if they are of an earlier start. No merge
+        could take those, so it gets the recovered ones at once.
         """
         run = self.run
-        if not run.survivors.carries_any(member):
-            withheld = holding.withheld_from(member)
-            stale = [fragment for fragment in withheld if run.links.is_stale(member, fragment)]
-            run.survivors.catch_ups.order(member, stale)
-            run.links.part(member).kept.update(stale)
+        if run.survivors.carries_any(member) or is_old(member.join.release):
+            return
+        for fragment in holding.withheld_from(member):
+            if can_keep_work(run, member, fragment) and run.links.is_stale(member, fragment):
+                run.links.of(member).left_out_of[fragment] = run.versions[fragment][1]

@@ -140,7 +140,7 @@ class Lineage:
         header = upload.work
         line = self._lines[header.fragment]
         work = (header.steps, header.tokens)
-        if header.bits and header.base[0] == self._epoch:
+        if header.bits:
             return Weights((self._epoch, line.newest[1]), line.tokens, *work)
         return self.weights(header.fragment, header.base, upload.contents, *work)
 
@@ -179,15 +179,18 @@ class Lineage:
         """Return whether a learner's fragments hold clearly more tokens than the global ones.
 
         They are judged together, since fragments of two lines would not form a model. The weights
-        that are `coming` stand in for the global ones.
+        that are `coming` stand in for the global ones. If some of those lack much training, the
+        others are worth no more.
         """
+        others = {index: (coming or {}).get(index) or self.newest(index) for index in held}
+        most = min((other.tokens for other in others.values()), default=0) + FAR * round_tokens
         trained = merged = 0.0  # its surplus in all tokens, and in those that were merged once
         for fragment, weights in held.items():
             line = self._lines[fragment]
-            other = (coming or {}).get(fragment) or self.newest(fragment)
+            other = others[fragment]
             is_of_one_start = weights.version[0] == other.version[0]
             shared = min(weights.inherited, other.inherited if is_of_one_start else line.shared)
-            trained += weights.tokens - shared - MARGIN * (other.tokens - shared)
+            trained += weights.tokens - shared - MARGIN * max(0, min(other.tokens, most) - shared)
             merged += weights.inherited - other.tokens
         return max(trained, merged) > FAR * round_tokens * len(held)
 

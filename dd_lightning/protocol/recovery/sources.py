@@ -87,10 +87,11 @@ def _is_behind(run: RestartedRun, held: Weights, best: Weights, extra_lag: float
 
 def _is_torn(run: RestartedRun, member: Member, leader: Member, fragments: Sequence[int]) -> bool:
     """Return whether only some of these fragments of a learner could go with the leader's."""
-    for one, other in ((member, leader), (leader, member)):
-        lags = run.survivors.standings.lags(one, other)
+    for learner, other in ((member, leader), (leader, member)):
+        lags = run.survivors.standings.lags(learner, other)
         for index in fragments:
-            held, best = run.lineage.held_by(one, index), run.lineage.held_by(other, index)
+            held = run.lineage.held_by(learner, index)
+            best = run.lineage.held_by(other, index)
             if _is_behind(run, held, best, lags[index] - median(lags)):
                 return True
     return False
@@ -138,7 +139,7 @@ def choose_sources(run: RestartedRun, uploads: Sequence[Contribution]) -> dict[s
     chosen = {}
     for upload in uploads:
         member = run.members[upload.learner]
-        is_left_out = holds_up(member) or _would_dilute(run, member, richest, fragments)
+        is_left_out = holds_up(member) or would_dilute(run, member, richest, fragments)
         is_left_out = is_left_out or _is_torn(run, member, leader, fragments)
         if member is leader or (_goes_with(run, member, leader, fragments) and not is_left_out):
             chosen[upload.learner] = upload.incarnation
@@ -174,7 +175,7 @@ def _goes_with(run: RestartedRun, member: Member, leader: Member, fragments: Seq
     return bool(merges_apart) and surplus > 0 and 2 * on_the_line > len(fragments)
 
 
-def _would_dilute(
+def would_dilute(
     run: RestartedRun, member: Member, richest: Member, fragments: Sequence[int]
 ) -> bool:
     """Return whether the average would lose many of the richest survivor's steps, which this one

@@ -106,6 +106,7 @@ class Survivors:
         """Note that the learner loads the whole model, and so is no survivor any more."""
         self.catch_ups.forget(member)
         self.standings.forget(member)
+        self.run.links.of(member).left_out_of.clear()
         self.claims.pop(member.learner, None)
         if self.plan is not None:
             self.plan.reserves.pop(member.learner, None)

@@ -26,3 +26,17 @@ def test_fragments_whose_downloads_it_has_missed_get_its_steps_too(tmp_path, cap
     assert max(steps) - min(steps) < OUTAGE_S / 2
     code, replay = replayed(capsys, tmp_path)
     assert (code, replay["equal"]) == (0, True), replay
+
+
+@pytest.mark.filterwarnings("ignore:You're resuming", "ignore:The dirpath has changed")
+def test_its_outage_is_merged_after_a_recovery_from_a_faster_link(tmp_path, capsys):
+    faults = "chaos=plan chaos.not_before=start chaos.faults=[{kind:kill_syncer,at_s:60}]"
+    run = f"trainer.max_steps=300 checkpoint.every_s=10 simulate.restart_s={OUTAGE_S}"
+    played = play(settings_of([FAST, (220, 220)], f"{faults} {run}"), tmp_path)
+    recoveries = [row for row in played.events("merge") if row["reanchor"]]
+    assert {name for row in recoveries for name in row["contributors"]} == {"0"}
+    merged = [row for row in played.events("contribution") if row["verdict"] == "accepted"]
+    outages = [row for row in merged if row["learner"] == "1" and row["steps"] > OUTAGE_S]
+    assert sorted(row["fragment"] for row in outages) == list(range(len(recoveries)))
+    code, replay = replayed(capsys, tmp_path)
+    assert (code, replay["equal"]) == (0, True), replay

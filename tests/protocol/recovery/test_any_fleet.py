@@ -7,7 +7,8 @@ thousand, with the seeds from N on. Each takes one to three seconds.
 import pytest
 
 from tests.draws import each_seed
-from tests.support.fleet_draws import play_seed
+from tests.support.fleet_aftershocks import drawn_aftershock
+from tests.support.fleet_draws import play, play_seed
 
 pytestmark = [pytest.mark.property, pytest.mark.timeout(600)]
 
@@ -101,18 +102,23 @@ ONCE_FAILED = {
     1800500405: "the richest survivor makes its last step during its first upload",
     1800600325: "a survivor is far ahead of the leader in half of its fragments",
     1800700474: "one of three sources makes its last step during an upload",
+    1800600669: "three crashes interrupt a slow recovery, whose last source has unequal fragments",
 }
 STILL_FAIL = {
     1800211065: "a crash ends a slow recovery, and new sites stand in for its thin source",
     1800500243: "a site is cut off in its download of the recovered model, and becomes the source",
     1800600506: "one source crashes and one pauses in a recovery, and then the syncer is lost",
-    1800600669: "three crashes interrupt a slow recovery, whose last source has unequal fragments",
 }
 
 
 @each_seed(slow=8)
 def test_fresh_fleets(seed):
     play_seed(seed)
+
+
+@each_seed(quick=1, slow=8, first=1000, once_failed=[87, 89, 147, 148, 219])
+def test_a_second_failure_in_or_soon_after_a_recovery(seed):
+    play(drawn_aftershock(seed))
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ import math
 import pytest
 
 from tests.fleet_learner import Spec
+from tests.support.fleet_churn import Churn
 from tests.support.fleet_links import LinkFleet
 
 pytestmark = pytest.mark.virtual
@@ -90,3 +91,12 @@ def test_a_round_that_has_asked_its_old_connection_takes_it():
     fleet.advance(0.5)
     (upload,) = (e for e in fleet.events("contribution") if e["round"] == number and e["bits"])
     assert (upload["learner"], upload["verdict"]) == ("1", "accepted") and upload["steps"] >= 20
+
+
+@pytest.mark.parametrize("links", [[1.5], [1.5, 1.5], [0.05, 1.5]], ids=str)
+def test_thin_links_lose_nothing_if_all_sites_were_cut_off_together(links):
+    churn = Churn(links, steps=300).run(100)
+    for site in churn.sites:
+        churn.cut_link(site, 100)
+    without_fault = Churn(links, steps=300).run().syncer.worth
+    assert min(churn.run().check().syncer.worth) >= min(without_fault)

@@ -4,6 +4,7 @@ The toy's weights count each site's tokens, so they show whose training a fragme
 """
 
 import pytest
+import torch
 
 from dd_lightning.syncer.saving import Saving
 from tests.support.fleet_churn import SAYS_LOSS, Churn
@@ -75,13 +76,30 @@ def test_a_second_crash_in_the_recovery_leaves_both_survivors_in_all_fragments()
     assert taken(run.run().check()) == ("1000", "1001")
 
 
-@pytest.mark.parametrize(("blow", "seconds"), [("cut_link", 20), ("pause", 100)])
+@pytest.mark.parametrize(("blow", "seconds"), [("cut_link", 20), ("pause", 40)])
 def test_the_recovery_waits_for_one_of_two_sources_that_is_away(blow, seconds):
     run = large_model(LARGE, LARGE).run(20)
     run.take_over(100, 0, 0)
     getattr(until_recovered(run, 4), blow)(1, seconds)
     assert taken(run.run().check()) == ("1000", "1001") and len(recoveries(run)) == 12
     assert bool(run.said(["waits for 1001 to make a step"])) == (blow == "pause")
+
+
+def test_a_source_that_pauses_for_long_still_has_its_outage_in_all_fragments():
+    run = large_model(LARGE, LARGE).run(20)
+    run.take_over(100, 0, 0)
+    until_recovered(run, 4).pause(1, 100)
+    run.run().check()
+    held = torch.stack(run.syncer.theta) @ run.sites[1].own.sign()
+    assert held.min() > 0.9 * held.max()
+
+
+def test_a_source_that_pauses_for_long_does_not_halve_the_others_steps_in_some_fragments():
+    churn = Churn([GOOD, GOOD], steps=350).run(20)
+    churn.restart_syncer(0, 100)
+    until_recovered(churn, 4).pause(1, 100)
+    worth = churn.run().check().syncer.worth
+    assert max(worth) - min(worth) < 2 * churn.sync_every
 
 
 @pytest.mark.parametrize("is_revoked", [False, True])
@@ -177,3 +195,43 @@ def test_an_evicted_source_that_returns_after_the_wait_completes_the_recovery_fr
     run.run(172).replace_machine(1, 5)
     run.run().check()
     assert run.tokens_of(0) > 0.9 * max(weights[0] for weights in run.syncer.theta)
+
+
+def with_a_thin_reserve():
+    """Both sites have trained through an outage, and the quick link has supplied the recovery."""
+    churn = Churn([GOOD, THIN], steps=450).run(100)
+    churn.restart_syncer(0, 120)
+    assert taken(until_recovered(churn, len(churn.syncer.theta))) == ("1000",)
+    return churn
+
+
+def test_a_reserve_adds_its_outage_to_all_fragments_and_never_trains_on_both_sites_steps():
+    churn = with_a_thin_reserve()
+    thin, recovered = churn.sites[1], len(churn.syncer.merge_log)
+    for at_s in range(int(churn.now), 400):
+        churn.run(at_s)
+        assert max(weights.sum() for weights in thin.life.toy.theta) <= thin.life.position
+    uploads = [
+        held for _, made in churn.syncer.merge_log[recovered:] for held in made.contributions
+    ]
+    long = [held for held in uploads if held.learner == thin.name and held.work.steps > 120]
+    assert sorted(held.work.fragment for held in long) == list(range(len(churn.syncer.theta)))
+
+
+@pytest.mark.parametrize("after_s", [10, 25, 40])
+def test_a_reserve_that_is_adding_its_work_can_supply_the_next_recovery(after_s):
+    churn = with_a_thin_reserve()
+    churn.run(churn.now + after_s).restart_syncer(0, 5)
+    churn.replace_machine(0, 5)
+    worth = churn.run().check().syncer.worth
+    assert min(worth) > 0.85 * 450 and max(worth) < 1.05 * 450
+
+
+def test_a_reserve_of_an_older_release_is_never_asked_for_work_on_an_earlier_start(monkeypatch):
+    """It would answer with its weights, which no merge takes, and so never get a version again."""
+    monkeypatch.setattr("tests.fleet_learner.__version__", "0.8.0")
+    churn = with_a_thin_reserve().run().check()
+    rows = [row for row in churn.syncer.events("contribution") if row["learner"] == "1001"]
+    merged = [row for row in rows if row["epoch"] == 2 and row["verdict"] == "accepted"]
+    assert {row["base_version"][0] for row in merged} == {2}
+    assert len({row["fragment"] for row in merged}) == len(churn.syncer.theta)
