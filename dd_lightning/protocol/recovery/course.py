@@ -190,7 +190,10 @@ class Course:
 
     def _set_aside_laggards(self, plan: Plan) -> None:
         """Make a reserve of each source that has paused for so long that it would dilute the
-        remaining fragments. The recovered ones get the others' steps of that time in full."""
+        remaining fragments. The recovered ones get the others' steps of that time in full.
+
+        One that has finished stays a source, since it could not add its work afterwards.
+        """
         survivors = self.run.survivors
         sources = [member for member in survivors.sources if member.live]
         at_hand = [member for member in sources if member.state in AT_HAND]
@@ -198,7 +201,8 @@ class Course:
             return
         richest = max(at_hand, key=lambda member: min(survivors.standings.tokens(member)))
         for member in sources:
-            if would_dilute(self.run, member, richest, sorted(plan.remaining)):
+            remaining = sorted(plan.remaining)
+            if not member.finals and would_dilute(self.run, member, richest, remaining):
                 del plan.sources[member.learner]
                 plan.missed_since_s.pop(member.learner, None)
                 plan.reserves[member.learner] = True
