@@ -67,7 +67,8 @@ class Results:
             source = round_.source
             run.recovery.merged(fragment, used, source is not None)
             step = max(before.step, run.progress - max(0, age))
-            run.lineage.merged(merge, used, step, run.links.stretch, run.links.adapts)
+            links = run.links
+            run.lineage.merged(merge, used, step, links.stretch, links.adapts, run.sizes.small)
             run.shortfalls.merged(fragment, before.tokens, source, merge.reanchor)
             run.versions[fragment] = merge.version
             run.fragments.made_by[fragment] = key

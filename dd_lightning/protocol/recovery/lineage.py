@@ -11,7 +11,7 @@ and take the place of the global ones. That merge is a *re-anchor*: an average, 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -234,11 +234,12 @@ class Lineage:
         step: int,
         stretch: float = 1.0,
         adds_late_work: bool = False,
+        small: Container[str] = (),
     ) -> None:
         """Add the version that was made of these contributions, which are of the run's `step`.
 
         Rounds are `stretch` times rarer than planned. If the codec `adds_late_work`, even richer
-        weights do not undo a long merge.
+        weights do not undo a long merge. The steps of `small` learners do not make it long.
         """
         line = self._lines[merge.fragment]
         given = list(map(self.uploaded, used))
@@ -250,7 +251,8 @@ class Lineage:
         line.before = line.tokens
         line.least = max(line.tokens, kept + long)
         line.tokens = max(line.least, inherited + sum(held.own for held in given))
-        is_long = any(not upload.work.bits and upload.work.steps > FAR * usual for upload in used)
+        large = [upload.work for upload in used if upload.learner not in small]
+        is_long = any(not work.bits and work.steps > FAR * usual for work in large)
         line.oldest = merge.version if is_long and adds_late_work else line.newest
         line.merges += 1
         line.newest = merge.version

@@ -103,11 +103,14 @@ ONCE_FAILED = {
     1800600325: "a survivor is far ahead of the leader in half of its fragments",
     1800700474: "one of three sources makes its last step during an upload",
     1800600669: "three crashes interrupt a slow recovery, whose last source has unequal fragments",
+    1800800235: "one of three sources finishes in the middle of the recovery",
+    1800800906: "a large site returns from its file just after a long merge of a tiny one",
 }
 STILL_FAIL = {
     1800211065: "a crash ends a slow recovery, and new sites stand in for its thin source",
     1800500243: "a site is cut off in its download of the recovered model, and becomes the source",
     1800600506: "one source crashes and one pauses in a recovery, and then the syncer is lost",
+    1800800731: "one of two sources is cut off before its last fragment, for longer than the wait",
 }
 
 
