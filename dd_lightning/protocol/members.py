@@ -285,6 +285,7 @@ class RunClock:
     quorum: int
     value: int = 0
     furthest: int = 0  # the most steps that a learner has really done
+    outage: range = range(0)  # the last values that it has jumped over, in this start of the syncer
 
     def start_step(self, training: Iterable[Member]) -> int:
         """Where the schedule of a newcomer begins: at the clock, but not ahead of everybody, nor
@@ -295,6 +296,9 @@ class RunClock:
     def count_outage(self, member: Member, steps: int) -> None:
         """Count the steps that a learner has made while nobody could reach the syncer. The next
         merge of each fragment then spans that time, and takes all of their work."""
+        if steps:
+            begin = self.outage.start if self.outage.stop == self.value else self.value
+            self.outage = range(begin, self.value + steps)
         self.value += steps
         if member.clock_base is not None:
             member.clock_base += steps

@@ -41,7 +41,7 @@ from dd_lightning.protocol.messages import (
     RoundKey,
     Verdict,
 )
-from dd_lightning.protocol.recovery.latecomers import diluting, without_latecomers
+from dd_lightning.protocol.recovery.latecomers import brings_an_outage, diluting, without_latecomers
 from dd_lightning.protocol.recovery.lineage import OUTDATED, Next
 from dd_lightning.protocol.recovery.sources import (
     choose_sources,
@@ -541,6 +541,8 @@ class Rounds:
         for one, is_taken in zip(held, made.takes, strict=True):
             if not is_taken:
                 self._take_out(round_, one)
+        merged_at = self.merged_at.get(round_.fragment, 0)
+        round_.reanchor |= brings_an_outage(self.run, round_.ordered(), merged_at)
         return made
 
     def _take_out(self, round_: Round, held: Contribution) -> None:

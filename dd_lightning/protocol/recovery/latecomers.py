@@ -48,6 +48,21 @@ def without_latecomers(
     return others if len(others) >= run.config.quorum else members
 
 
+def brings_an_outage(run: RestartedRun, uploads: Sequence[Contribution], merged_at: int) -> bool:
+    """Return whether these are the first uploads of a fragment after all learners were cut off.
+
+    They are averaged as after a crash, since an outer step on so much work would overshoot.
+    `merged_at` is the run's clock at the fragment's last merge.
+    """
+    most_missed = most_missed_steps(run)
+    outage = run.clock.outage
+    if len(outage) <= most_missed or merged_at > outage.start:
+        return False
+    return any(
+        upload.work.steps > most_missed and upload.work.base[0] == run.epoch for upload in uploads
+    )
+
+
 def diluting(
     run: RestartedRun, uploads: Sequence[Contribution], stretch: float
 ) -> list[Contribution]:

@@ -16,7 +16,7 @@ from typing import Protocol
 
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.accounts import DataPositions
-from dd_lightning.protocol.members import FINISHING, TRAINING, Member
+from dd_lightning.protocol.members import FINISHING, TRAINING, Member, RunClock
 from dd_lightning.protocol.messages import Contribution, Join
 from dd_lightning.protocol.recovery.catching_up import MOST_MISSES, CatchUps, can_catch_up
 from dd_lightning.protocol.recovery.lineage import NEAR, Weights
@@ -30,6 +30,7 @@ class RestartedRun(MeasuredRun, Protocol):
     """What the recovery uses of the `RunState` that holds it."""
 
     survivors: Survivors
+    clock: RunClock
     merges: int
     positions: DataPositions
     initialized: bool
