@@ -78,4 +78,6 @@ def can_catch_up(run: MeasuredRun, member: Member, fragment: int) -> bool:
         otherwise = reached[fragment]  # the recovery would take its weights as they are
     else:
         otherwise = newest - NEAR * sync_every  # the download would also overwrite later steps
-    return abs(newest + held.steps - max(reached)) < max(reached) - otherwise
+    # The newest version may hold its own last upload, if the syncer crashed before sending that.
+    caught_up = newest + member.unmerged_steps(fragment)
+    return abs(caught_up - max(reached)) < max(reached) - otherwise

@@ -119,7 +119,7 @@ def test_fresh_fleets(seed):
     play_seed(seed)
 
 
-@each_seed(quick=1, slow=8, first=1000, once_failed=[87, 89, 147, 148, 219])
+@each_seed(quick=1, slow=8, first=1000, once_failed=[87, 89, 147, 148, 219, 3024])
 def test_a_second_failure_in_or_soon_after_a_recovery(seed):
     play(drawn_aftershock(seed))
 
@@ -135,3 +135,16 @@ def test_fleets_that_once_failed(seed):
 @pytest.mark.parametrize("seed", STILL_FAIL, ids=STILL_FAIL.values())
 def test_fleets_that_still_fail(seed):
     play_seed(seed)
+
+
+AFTERSHOCKS_THAT_FAIL = {
+    2067: "the syncer crashes when a new site has downloaded most of the recovered model",
+    3121: "both sources are lost after two fragments, and a thin reserve supplies the others",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.xfail(raises=AssertionError, strict=True, reason="a known fault of the recovery")
+@pytest.mark.parametrize("seed", AFTERSHOCKS_THAT_FAIL, ids=AFTERSHOCKS_THAT_FAIL.values())
+def test_second_failures_that_still_leave_unequal_fragments(seed):
+    play(drawn_aftershock(seed))
