@@ -5,6 +5,7 @@ Any other exception is a bug, ours or the user's, and keeps its traceback.
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from collections.abc import Iterable
@@ -50,6 +51,34 @@ class OutageError(ValueError):
     """
 
 
+class StorageError(OSError):
+    """A file cannot be written, because its folder is full, read-only or missing: one line."""
+
+    def __str__(self) -> str:
+        return f"Cannot write {self.filename}: {self.strerror}. {_REMEDIES[self.errno or 0]}"
+
+
+_MAKE_ROOM = "Make room on that disk, and try again."
+_ALLOW = "Make its folder writable for this user, or use another folder."
+_REMEDIES = {
+    errno.ENOSPC: _MAKE_ROOM,
+    errno.EDQUOT: _MAKE_ROOM,
+    errno.EFBIG: "Raise the limit on a file's size (`ulimit -f`), or use another disk.",
+    errno.EROFS: _ALLOW,
+    errno.EACCES: _ALLOW,
+    errno.ENOENT: "Create or mount its folder, or use another folder.",
+    errno.ENOTDIR: "A part of that path is a file, so use another path.",
+    errno.EISDIR: "Name a file in place of that folder.",
+}
+
+
+def storage_error(error: OSError, path: str | os.PathLike[str]) -> StorageError | None:
+    """Return `error` as a failure to write `path`; None if we know no remedy for it."""
+    if error.errno not in _REMEDIES:
+        return None
+    return StorageError(error.errno, os.strerror(error.errno), os.fspath(path))
+
+
 def wants_traceback() -> bool:
     """Return whether the user wants tracebacks for errors that otherwise get one line."""
     return os.environ.get("HYDRA_FULL_ERROR", "") not in ("", "0")
@@ -63,7 +92,7 @@ def wrong_setting(error: BaseException) -> str | None:
 def report_error(error: BaseException, prefix: str = "") -> ExitCode:
     """Print a wrong setting or an outage as one line and return its exit code; raise a bug."""
     said = wrong_setting(error)
-    if wants_traceback() or (said is None and not isinstance(error, OutageError)):
+    if wants_traceback() or (said is None and not isinstance(error, OutageError | StorageError)):
         raise error
     print(prefix + " ".join((said or str(error)).split()), file=sys.stderr, flush=True)
     return ExitCode.FAILED if said is None else ExitCode.WRONG_SETTING

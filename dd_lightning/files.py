@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
+import errno
+import glob
 import os
 import re
+import secrets
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO
 from urllib.parse import unquote
 
-from dd_lightning.errors import SettingError
+from dd_lightning.errors import OutageError, SettingError, storage_error
+from dd_lightning.host import locks
 
 PARTIAL = ".partial"  # end of the name under which a file is written
+TURN_S = 3600.0  # how long a command waits for another one that changes the same file
+_AT_FDCWD, _RENAME_EXCHANGE = -100, 2  # of renameat2(2)
 # one slash is enough, since `Path` makes one of two; "a::b://" is a chain of fsspec's
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+(::[A-Za-z0-9+.-]+)*:/")
 _FILE_URL = re.compile(r"file:(?://(?:localhost)?)?(/(?!/).*)", re.IGNORECASE)
@@ -45,48 +53,148 @@ def local_path(name: str, value: str | os.PathLike[str], fix: str = "") -> Path:
 
 
 @contextlib.contextmanager
+def appearing(
+    path: str | os.PathLike[str],
+    *,
+    fsync: bool = True,
+    replaces_folder: bool = False,
+    before_rename: Callable[[], None] = lambda: None,
+) -> Iterator[Path]:
+    """Yield a temporary path, at which the block makes a file or folder that then becomes `path`.
+
+    A reader finds the old state or the new one, also if this process is killed. If the block
+    raises, `path` stays as it was. Everything that the product stores goes through here, except
+    logs that only grow.
+
+    Args:
+        fsync: end only once content and name are on the disk, so that a power cut loses neither.
+            Switch it off only for a snapshot that is soon written again.
+        replaces_folder: delete a folder at `path` that is not empty. The caller has made sure
+            that the product wrote all of it.
+        before_rename: called once the content is whole; what it raises keeps the old state.
+
+    Raises:
+        StorageError: the folder is full, read-only or missing.
+    """
+    path = Path(path)
+    partial = path.with_name(f"{path.name}.{secrets.token_hex(4)}{PARTIAL}")
+    with naming_errors(path, partial):
+        try:
+            yield partial
+            if fsync:
+                _sync_tree(partial)
+            before_rename()
+            if replaces_folder and path.is_dir():
+                _exchange(partial, path)
+            else:
+                partial.replace(path)
+            if fsync:
+                sync_folder(path.parent)
+        finally:
+            _remove(partial)
+
+
+@contextlib.contextmanager
 def replacing(
     path: str | os.PathLike[str],
     *,
-    fsync: bool = False,
+    fsync: bool = True,
     private: bool = False,
     before_rename: Callable[[], None] = lambda: None,
 ) -> Iterator[IO[bytes]]:
-    """A file under a temporary name beside `path`, which it takes at the end of the block.
-
-    A reader finds the old file or the new one. Where writing fails the old file stays as it was.
+    """Yield an open file that appears at `path` at the end of the block, as `appearing` says.
 
     Args:
-        fsync: end only once file and name are on the disk, so that a power cut loses neither.
         private: only its owner may read the file, because it can hold secrets.
-        before_rename: called once the file is whole; what it raises keeps the old one.
-
-    Raises:
-        OSError: the disk refuses.
     """
-    path = Path(path)
-    partial = path.with_name(f"{path.name}.{os.getpid()}{PARTIAL}")
     mode = 0o600 if private else 0o666
-    try:
-        with open(partial, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
-            yield file
-            if fsync:
-                file.flush()
-                os.fsync(file.fileno())
-        before_rename()
-        partial.replace(path)
-    finally:
-        partial.unlink(missing_ok=True)
-    if fsync:
-        sync_folder(path.parent)
+    with (
+        appearing(path, fsync=fsync, before_rename=before_rename) as partial,
+        open(partial, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file,
+    ):
+        yield file
 
 
 def write_atomically(
-    path: str | os.PathLike[str], data: bytes | str, *, fsync: bool = False, private: bool = False
+    path: str | os.PathLike[str], data: bytes | str, *, fsync: bool = True, private: bool = False
 ) -> None:
     """`data` as the whole file, as `replacing` writes it. Raises OSError."""
     with replacing(path, fsync=fsync, private=private) as file:
         file.write(data.encode() if isinstance(data, str) else data)
+
+
+def copy_atomically(source: Path, path: Path, *, link: bool = False) -> None:
+    """Make a copy of `source` appear at `path`, with the same mode.
+
+    Args:
+        link: take a hard link where the file system allows one, for a file that never changes.
+    """
+    with appearing(path) as partial:
+        if link:
+            with contextlib.suppress(OSError):
+                os.link(source, partial)
+                return
+        partial.touch(0o600)
+        shutil.copy(source, partial)
+
+
+@contextlib.contextmanager
+def naming_errors(path: Path, written: Path | None = None) -> Iterator[None]:
+    """Raise a StorageError about `path` if the block finds its folder full, read-only or missing.
+
+    Args:
+        written: the temporary name under which the block writes `path`.
+    """
+    try:
+        yield
+    except (OSError, RuntimeError) as error:
+        # `torch.save` raises a RuntimeError while it handles the OSError of its file.
+        cause = error if isinstance(error, OSError) else error.__context__
+        if not isinstance(cause, OSError):
+            raise
+        named = cause.filename if isinstance(cause.filename, str | os.PathLike) else None
+        if named and not Path(named).is_relative_to(written or path):
+            raise  # about another file, which the block reads
+        if (found := storage_error(cause, path)) is None:
+            raise
+        raise found from error
+
+
+@contextlib.contextmanager
+def taking_turns(path: str | os.PathLike[str], timeout_s: float = TURN_S) -> Iterator[None]:
+    """Let one process at a time read, change and write `path`. The block must not be nested.
+
+    What a killed writer of `path` has left under a temporary name is removed first.
+
+    Raises:
+        OutageError: another process has kept its turn for `timeout_s`.
+        StorageError: the folder is read-only or missing.
+    """
+    path = Path(path)
+    lock = path.with_name(f".{path.name}.turn")
+    while True:
+        with naming_errors(path, lock):
+            file = open(lock, "a")  # noqa: SIM115 (closed below, where errors are the block's)
+        with file:
+            if not locks.try_lock(file, timeout_s, poll_s=0.02):
+                raise OutageError(
+                    f"Another command has been changing {path} for {timeout_s:.0f} s. Wait for "
+                    "it or end it, and try again."
+                )
+            if not _is_named(file, lock):
+                continue  # the holder before us has removed this lock file
+            try:
+                remove_partials(path)
+                yield
+            finally:
+                lock.unlink(missing_ok=True)
+            return
+
+
+def remove_partials(path: Path) -> None:
+    """Remove what killed writers of `path` have left. Nobody else may be writing it now."""
+    for left in path.parent.glob(f"{glob.escape(path.name)}.{'[0-9a-f]' * 8}{PARTIAL}"):
+        _remove(left)
 
 
 def sync_folder(folder: str | os.PathLike[str]) -> None:
@@ -96,3 +204,39 @@ def sync_folder(folder: str | os.PathLike[str]) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def _sync_tree(path: Path) -> None:
+    if path.is_symlink():
+        return
+    if path.is_dir():
+        for entry in path.iterdir():
+            _sync_tree(entry)
+    sync_folder(path)  # the same call forces a file
+
+
+def _exchange(new: Path, path: Path) -> None:
+    """Swap two folders: in one step, or in three on file systems that cannot, such as NFS."""
+    renameat2 = ctypes.CDLL(None, use_errno=True).renameat2
+    if renameat2(_AT_FDCWD, bytes(new), _AT_FDCWD, bytes(path), _RENAME_EXCHANGE) == 0:
+        return
+    number = ctypes.get_errno()
+    if number not in (errno.EINVAL, errno.ENOSYS):
+        raise OSError(number, os.strerror(number), str(new))
+    previous = path.rename(new.with_suffix(".previous"))
+    new.rename(path)
+    previous.rename(new)
+
+
+def _remove(partial: Path) -> None:
+    if partial.is_dir() and not partial.is_symlink():
+        shutil.rmtree(partial)
+    elif os.path.lexists(partial):
+        partial.unlink(missing_ok=True)
+
+
+def _is_named(file: IO[str], path: Path) -> bool:
+    try:
+        return os.path.samestat(os.fstat(file.fileno()), path.stat())
+    except FileNotFoundError:
+        return False

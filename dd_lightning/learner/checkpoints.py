@@ -153,7 +153,7 @@ def replaced(path: Path, leads: bool, broadcast: Callable[[str], str]) -> Iterat
         index: dataclasses.replace(part, relative_path=f"{new.name}/{part.relative_path}")
         for index, part in table.storage_data.items()
     }
-    with replacing(path / TABLE, fsync=True, before_rename=lambda: remove(path / META)) as file:
+    with replacing(path / TABLE, before_rename=lambda: remove(path / META)) as file:
         dump(table, file)  # as torch writes it
     (new / META).rename(path / META)
     for old in {*path.glob(f"{SHARDS}*"), *path.glob("*.distcp")} - {new}:

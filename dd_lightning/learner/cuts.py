@@ -117,7 +117,7 @@ def write_whole(checkpoint: Any, path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     for left in path.parent.glob(f"*{PARTIAL}"):  # by a process that was killed
         left.unlink(missing_ok=True)
-    with replacing(path, fsync=True) as file:
+    with replacing(path) as file:
         torch.save(checkpoint, file)
 
 

@@ -70,7 +70,7 @@ class Follower(Generic[State]):
         state = json.dumps([self.position, _to_json(self.state)], separators=(",", ":")).encode()
         with contextlib.suppress(OSError):  # the folder may be read-only, or the disk full
             self._file.parent.mkdir(exist_ok=True)
-            write_atomically(self._file, b"[%s,\n%s]" % (_seal(state), state), fsync=True)
+            write_atomically(self._file, b"[%s,\n%s]" % (_seal(state), state))
             self.saved_offset = self.position.offset
 
     def load(self) -> bool:

@@ -220,7 +220,7 @@ class TapeWriter:
         """Go on in a new `tape.jsonl` that holds `header` and what is left to read of `rest`."""
         with self._syncing:
             with contextlib.ExitStack() as locked, contextlib.ExitStack() as on_failure:
-                with replacing(self.path) as new:
+                with replacing(self.path, fsync=False) as new:
                     shutil.copymode(self.path, new.name)
                     new.write(header)
                     shutil.copyfileobj(rest, new)

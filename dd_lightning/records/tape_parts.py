@@ -98,7 +98,7 @@ def write_part(tape: Path, offset: int, lines: bytes) -> None:
     """Compress lines into a part, and force it to the disk. Raises OSError."""
     parts_folder(tape).mkdir(exist_ok=True)
     path = parts_folder(tape) / f"{offset:015d}-{zlib.crc32(lines):08x}.jsonl.gz"
-    write_atomically(path, gzip.compress(lines, compresslevel=6, mtime=0), fsync=True)
+    write_atomically(path, gzip.compress(lines, compresslevel=6, mtime=0))
     sync_folder(tape.parent)
 
 

@@ -248,7 +248,7 @@ class BackgroundCheckpointIO(TorchCheckpointIO):
             self._before_rename()
             reach("checkpoint.synced")
 
-        with replacing(path, fsync=True, before_rename=on_disk) as file:
+        with replacing(path, before_rename=on_disk) as file:
             # else torch would read all tensors for their checksums before it writes the first
             with _SETTING, serialization.config.patch("save.compute_crc32", False):
                 torch.save(checkpoint, unwritten)
@@ -381,7 +381,7 @@ def write_manifest(folder: Path, done: CutDone) -> dict[str, Any]:
     files = [own, *(row["file"] for _, row in sorted(learners.items()))]
     manifest = done.manifest | {"files": files, "complete": True}
     path = folder / CUTS / f"{done.cut}.json"
-    write_atomically(path, json.dumps(manifest, indent=1), fsync=True)
+    write_atomically(path, json.dumps(manifest, indent=1))
     return manifest
 
 

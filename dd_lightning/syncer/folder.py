@@ -164,7 +164,7 @@ class RunLock:
         def at_partial() -> None:
             reach("lock.epoch_partial")
 
-        with replacing(self._epoch_file, fsync=True, before_rename=at_partial) as file:
+        with replacing(self._epoch_file, before_rename=at_partial) as file:
             file.write(f"{self.epoch}\n".encode())
         reach("lock.epoch_written")
 

@@ -388,7 +388,7 @@ class Mirror:
 
     def _download(self, part: str, path: str, run_dir: Path) -> None:
         (run_dir / path).parent.mkdir(parents=True, exist_ok=True)
-        with replacing(run_dir / path, fsync=True) as file, self._missing(part):
+        with replacing(run_dir / path) as file, self._missing(part):
             self._store.download(FILES, part, file.name)
             with open(file.name, "rb") as fetched:
                 self._check(part, blocks_of(fetched, 0, os.path.getsize(file.name)))
@@ -398,7 +398,7 @@ class Mirror:
     def _fetch_tape(self, copy: Copy, run_dir: Path) -> None:
         """Download `tape.jsonl` up to its first damaged part, which must not prevent a resume."""
         set_tape_aside(run_dir)
-        with replacing(run_dir / TAPE, fsync=True) as file:
+        with replacing(run_dir / TAPE) as file:
             for part in copy.files[TAPE]:
                 whole = file.tell()
                 try:

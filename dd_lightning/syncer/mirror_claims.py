@@ -65,7 +65,7 @@ def is_superseded(folder: Path, mirrored: Contents) -> bool:
 def note_successor(folder: Path, began_ms: int) -> None:
     """Remember the start that has superseded this folder, if the disk has room for that."""
     with contextlib.suppress(OSError):
-        write_atomically(folder / SUCCESSOR, str(began_ms), fsync=True)
+        write_atomically(folder / SUCCESSOR, str(began_ms))
 
 
 def lacking(folder: Path, copy: Copy) -> str:

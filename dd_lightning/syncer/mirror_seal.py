@@ -26,7 +26,7 @@ def make_recovery_key(run: Path, text: bytes | None = None) -> None:
 
     make_private_folder((run / RECOVERY_KEY).parent)
     text = text or Fernet.generate_key()
-    write_atomically(run / RECOVERY_KEY, text + b"\n", fsync=True, private=True)
+    write_atomically(run / RECOVERY_KEY, text + b"\n", private=True)
 
 
 def read_recovery_key(file: Path) -> bytes:

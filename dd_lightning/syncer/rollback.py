@@ -305,7 +305,7 @@ def _write(
     state.pop("held", None)  # of a cut
     state |= {"format": FORMAT, "core": core, "run_id": core["run_id"], "config": core["config"]}
     new = f"step-{epoch}-{core['merges']}.ckpt"
-    with replacing(into / "syncer" / new, fsync=True) as file:
+    with replacing(into / "syncer" / new) as file:
         # Writing computes the tensors' checksums, so the source needs no pass of its own for them.
         torch.save(checkpoint, file)
         file.flush()

@@ -380,7 +380,7 @@ class StatusFile:
         self._due_s = now + STATUS_S
         try:
             self._disk.check()
-            write_atomically(self._path, json.dumps(status))
+            write_atomically(self._path, json.dumps(status), fsync=False)
         except OSError as error:
             if not self._is_refused:
                 self._warn(

@@ -70,7 +70,7 @@ def save_unsent(file: Path, syncer: Attachment, welcome: Welcome, reason: str) -
         ],
     }
     try:
-        with replacing(file, fsync=True) as opened:
+        with replacing(file) as opened:
             torch.save({"format": FORMAT, "reason": reason, "parts": [part]}, opened)
     except (OSError, RuntimeError) as error:  # torch hides a full disk behind the second
         raise OutageError(f"{file} cannot be written: {error.__context__ or error}") from error

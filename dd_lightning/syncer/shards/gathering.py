@@ -124,7 +124,7 @@ class Gathering:
             os.link(theirs, self._parts / part)
         except OSError:  # it is on another machine or disk
             try:
-                with replacing(self._parts / part, fsync=True) as file:
+                with replacing(self._parts / part) as file:
                     link.fetch(part, file, self._count_piece)
             except (ConnectionError, ValueError) as error:
                 raise PartError(None, f"it has not come from syncer {index}: {error}") from error

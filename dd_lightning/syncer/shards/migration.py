@@ -69,7 +69,7 @@ def migrate(folder: Path, epoch: int, cut: str | None, mirror: Mirror | None) ->
     core["epoch"] = max(epoch, *(1 + number for number in known))
     if cut is not None:
         core["lineage_epoch"] = core["epoch"]  # what learners have trained since is undone
-    with replacing(folder / f"step-{core['epoch']}-{core['merges']}.ckpt", fsync=True) as file:
+    with replacing(folder / f"step-{core['epoch']}-{core['merges']}.ckpt") as file:
         torch.save(checkpoint, file)
     said = f"the syncers' checkpoints of step {step_of(core)} are from before 0.9.0, and now one."
     return " ".join([said, *disagreements([read_core(file) for file in files])])

@@ -166,7 +166,7 @@ def _set_aside(folder: Path, say: Callable[[str], None]) -> None:
 def _write(run: Path, files: dict[str, bytes]) -> None:
     # `config.yaml` is written last, because with it the folder counts as holding a run.
     for name in sorted(files, key=lambda name: name == CONFIG):
-        write_atomically(run / name, files[name], fsync=True, private=True)
+        write_atomically(run / name, files[name], private=True)
 
 
 def _open(first: Contents, url: str, key: bytes, key_file: Path) -> dict[str, bytes]:
