@@ -26,6 +26,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from dd_lightning.algorithm import join_rows, refuse
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import UNSAVED
+from dd_lightning.own_trainer import own_trainer
 from dd_lightning.protocol import (
     MOVED,
     CutRestore,
@@ -106,19 +107,16 @@ def make_trainer(
     """
     # "GPU available", tips: the syncer's log is for the run
     logging.getLogger("lightning.pytorch.utilities.rank_zero").setLevel(logging.WARNING)
-    return Trainer(
+    return own_trainer(
+        Trainer,
         accelerator="cpu",
         devices=1,
         max_epochs=1,
         limit_val_batches=0,
         num_sanity_val_steps=0,
-        logger=False,
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
         default_root_dir=folder,
         plugins=[checkpoint_io or BackgroundCheckpointIO()],
-        callbacks=list(callbacks),
+        callbacks=callbacks,
     )
 
 

@@ -19,6 +19,7 @@ from dd_lightning.lab.launch.settings import Experiment
 from dd_lightning.lab.launch.task import build_module, check_task, takes_slots
 from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.tar_shards import is_pipeline
+from dd_lightning.own_trainer import own_trainer
 from dd_lightning.protocol import read_struct
 
 
@@ -40,17 +41,14 @@ def steps_of_epochs(values: Mapping[str, Any]) -> int:
     by_default = "shard" if settings.get("use_distributed_sampler", True) else "none"
     is_divided = (experiment.learner.data or by_default) == "shard" and not takes_slots(values)
     logging.getLogger("lightning.pytorch.utilities.rank_zero").setLevel(logging.WARNING)
-    trainer = pl.Trainer(
+    trainer = own_trainer(
+        pl.Trainer,
         accelerator="cpu",
         strategy=_FirstPart(experiment.num_data_slots if is_divided else 1),
         max_epochs=settings["max_epochs"],
         limit_train_batches=settings.get("limit_train_batches"),
         accumulate_grad_batches=settings.get("accumulate_grad_batches", 1),
         callbacks=[_StopAtStart()],
-        logger=False,
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
     )
     try:
         trainer.fit(module, datamodule=data)

@@ -22,6 +22,7 @@ from dd_lightning.lab.launch.training.task_trainer import (
     precision_here,
 )
 from dd_lightning.lab.launch.training.weight_copies import WatchCopies
+from dd_lightning.own_trainer import own_trainer
 
 log = logging.getLogger(__name__)
 VALIDATION_LOSS = "val_loss"  # what a task's validation_step logs; the run's objective
@@ -195,13 +196,10 @@ def validation_trainer(values: Mapping[str, Any]) -> pl.Trainer:
     precision = precision_here(values, accelerator)
     if accelerator == "cpu" and str(precision).startswith("transformer-engine"):
         precision = "bf16-mixed"  # its 8-bit kernels are for GPUs
-    return pl.Trainer(
+    return own_trainer(
+        pl.Trainer,
         accelerator=accelerator,
         precision=precision,
         inference_mode=values["trainer"].get("inference_mode", True),
         devices=1,
-        logger=False,
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
     )
