@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -34,7 +35,7 @@ class Identity:
     syncer: str  # tcp://HOST:PORT, of several syncers with commas, or the run's folder; or ""
     learner: str
     via: str  # the proxy that the address belongs to, "" for none
-    key: str = ""  # path of its key file, "" for a plain channel
+    key: str = ""  # path of its key file, "" for the user's own key
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +143,7 @@ def _patterns(given: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def _no_syncer() -> NotARun:
-    script = Path(sys.argv[0]).name or "train.py"
+    script = shlex.quote(Path(sys.argv[0]).name or "train.py")
     return NotARun(
         f"No syncer is named, so there is nothing to take part in: `dd-lightning run {script}` "
         "starts one, with two learners; or set DD_SYNCER to the address that `dd-lightning "

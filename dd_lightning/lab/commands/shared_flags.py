@@ -7,11 +7,10 @@ import os
 import re
 from collections.abc import Sequence
 
-from hydra.core.override_parser.types import Quote, QuotedString
-
 from dd_lightning.commands.parsing import count
 from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
+from dd_lightning.settings.overrides import quoted as quoted
 
 COUNTS = (  # may be typed as 3B
     "budget.tokens",
@@ -19,11 +18,6 @@ COUNTS = (  # may be typed as 3B
     "launcher.frozen_parameters",
     "simulate.parameters",
 )
-
-
-def quoted(text: str) -> str:
-    """Return the text in the form that Hydra reads back unchanged."""
-    return QuotedString(text.replace("${", r"\${"), Quote.single).with_quotes()
 
 
 def sites_setting(given: str) -> str:

@@ -7,6 +7,7 @@ goes on without the launcher, and the same command finds it again.
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import signal
 import sys
@@ -77,7 +78,8 @@ def watch_run(engine: Engine, folder: Path, view: View, wait: bool = True) -> Ou
         wait: false: only say where it is.
     """
     if not wait:
-        view.say(f"the cluster has it: `dd-lightning status {folder} --watch` shows it")
+        command = shlex.join(["dd-lightning", "status", str(folder), "--watch"])
+        view.say(f"the cluster has it: `{command}` shows it")
         return Outcome(RUNNING)
     jobs = Jobs(engine, folder, view.say)
     with Interrupt() as interrupt:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import re
 import shlex
 import sys
 import time
@@ -17,7 +16,6 @@ from textwrap import fill, shorten
 from typing import Any, NamedTuple, Self
 
 import msgspec
-from hydra.core.override_parser.types import Quote, QuotedString
 from rich.console import Console
 from rich.live import Live
 
@@ -40,6 +38,7 @@ from dd_lightning.records.points import site_of
 from dd_lightning.records.quality import example_lines, metric_line
 from dd_lightning.records.summary import total_of
 from dd_lightning.records.tape_parts import uncompressed
+from dd_lightning.settings.overrides import setting_as_typed as setting_as_typed
 from dd_lightning.settings.yaml_files import read_stored
 
 TOLD = (b'{"event":"note"', b'{"event":"warning"')  # lines of the tape, as they begin
@@ -108,13 +107,6 @@ def dashboard_lines(loggers: Mapping[str, Any], folder: Path) -> list[str]:
         return []
     words = ["dd-lightning", "dashboard", str(folder), *(["--repo", repo] if repo != "." else [])]
     return [f"the curves: {shlex.join(words)}"]
-
-
-def setting_as_typed(name: str, text: str) -> str:
-    """Return `name=text`, quoted so that the shell and Hydra both leave the text as it is."""
-    if not re.fullmatch(r"[\w./-]+", text, re.ASCII):
-        text = QuotedString(text.replace("${", r"\${"), Quote.double).with_quotes()
-    return shlex.quote(f"{name}={text}")
 
 
 def last_line(folder: Path, status: str, planned: Sequence[str] = ()) -> str:

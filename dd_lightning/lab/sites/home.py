@@ -256,7 +256,7 @@ def _wait(
 def _next_step(run: Path, file: SiteFile, site: Site) -> str:
     """Return the line that tells the user how a site is started, and what it will do."""
     path = site_path(run, file.name)
-    step = f"copy {path} there and run `dd-lightning join {path.name}`"
+    step = f"copy {path} there and run `dd-lightning join {shlex.quote(path.name)}`"
     step += f", which connects to {file.address}"
     start = f"the launcher starts it on {site.ssh}" if site.ssh else step
     task = file.settings["task"]

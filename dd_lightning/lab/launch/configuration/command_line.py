@@ -16,6 +16,7 @@ from dd_lightning.files import is_url
 from dd_lightning.lab.launch.configuration.permissions import FILES, May, permissions_of
 from dd_lightning.lab.launch.configuration.syncer_settings import GROUP, SHARED, stored_key
 from dd_lightning.protocol import SyncerConfig
+from dd_lightning.settings.overrides import setting_as_typed
 
 FOLDERS = ("hydra.run.dir", "hydra.sweep.dir")
 # the options of a cluster's engine, the syncer's settings, and what only own tasks need
@@ -111,4 +112,4 @@ def check_run_folder(setting: str, folder: str) -> None:
 
 def quoted_twice(key: str, value: str) -> str:
     """Return `KEY=VALUE`, quoted so that both the shell and Hydra leave the value alone."""
-    return f"""'{key}="{value}"'"""
+    return setting_as_typed(key, value)
