@@ -70,4 +70,6 @@ hydra:
   job: {name: launch, chdir: false}
   run: {dir: "outputs/${now:%Y-%m-%d}/${now:%H-%M-%S}"}
   sweep: {dir: "multirun/${now:%Y-%m-%d}/${now:%H-%M-%S}", subdir: "${job_folder:${hydra.job.num}}"}
-  callbacks: {go_on: {_target_: dd_lightning.lab.launch.sweep.SaysHowToGoOn}}
+  callbacks:
+    private: {_target_: dd_lightning.lab.hydra_files.PrivateFolder}
+    go_on: {_target_: dd_lightning.lab.launch.sweep.SaysHowToGoOn}

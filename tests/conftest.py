@@ -8,6 +8,7 @@ import os
 import pickle
 import signal
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts a job
     signal.signal(signal.SIGINT, signal.default_int_handler)
 for folder in ("benchmarks", "studies", ""):
     sys.path.append(str(Path(__file__).parents[1] / "scripts" / folder))
+STATE = tempfile.TemporaryDirectory(prefix="dd-tests-")  # for the user's key, instead of the home
+os.environ["XDG_STATE_HOME"] = STATE.name
 os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # Ray stays on loopback; read at its import
 # By default Hypothesis fails an example that takes 200 ms, which depends on the machine's load.
 UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -43,6 +46,14 @@ def _same_sigterm_handler():
     yield
     if signal.getsignal(signal.SIGTERM) is not before:
         signal.signal(signal.SIGTERM, before)
+
+
+@pytest.fixture(autouse=True)
+def _same_umask():
+    """A launch in this process that is interrupted leaves its umask behind."""
+    os.umask(before := os.umask(0o077))
+    yield
+    os.umask(before)
 
 
 @pytest.fixture(autouse=True)

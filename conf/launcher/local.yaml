@@ -1,7 +1,7 @@
 # The default launcher starts the syncer, the learners and the evaluator on this machine.
 name: local  # The launcher's name. Choose it with `launcher=local`, `slurm`, `ray` or `sites`.
 listen: tcp://127.0.0.1:0  # The address at which the syncer listens. Port 0 takes any free port.
-keys: false  # Whether all connections are encrypted, with keys that are made in the run's folder.
+keys: false  # Whether the run gets key files of its own, in place of your key. It is private either way.
 threads_per_process: 1  # The number of CPU threads of each process, as in `OMP_NUM_THREADS`.
 step_floor_s: 0.0  # Learners sleep so that each step takes at least this many seconds.
 step_log: false  # Whether each learner writes the duration of every step to `steps.csv`.

@@ -6,7 +6,7 @@ defaults:
 
 name: ray  # The launcher's name. Choose it with `launcher=local`, `slurm`, `ray` or `sites`.
 listen: tcp://0.0.0.0:0  # The address at which the syncer listens. Port 0 takes any free port.
-keys: true  # Whether all connections are encrypted, with keys that are made in the run's folder.
+keys: true  # The run gets key files in its folder, which other machines need.
 # If nobody trains, the run waits this many seconds for learners that are queued or offline.
 queue_s: 3600.0
 setup: ""  # Shell commands that run before each process, for example to load modules.

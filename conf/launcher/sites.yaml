@@ -15,7 +15,7 @@ address: null
 # With `syncers=N`, the `tcp://HOST:PORT` of each syncer after the first, if they are to run on other
 # machines. Each gets a file for `dd-lightning join`. `null` means that all run here.
 other_syncers: null
-keys: true  # Whether all connections are encrypted, with keys that are made in the run's folder.
+keys: true  # The run gets key files in its folder, which other machines need.
 # If nobody trains, the run waits this many seconds for learners that are queued or offline.
 queue_s: 3600.0
 setup: ""  # Shell commands that run at a site before SSH, Slurm or Ray start a process there.

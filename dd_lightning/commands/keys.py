@@ -35,7 +35,7 @@ where the files go:
   operator-NAME.key         to whoever runs `dd-lightning status`, `checkpoint` or `stop` (--key)
 
 Copy them over a channel that you trust, such as scp: a learner recognizes its syncer by the public
-key in its file. On one machine, `launcher.keys=true` does all this for you."""
+key in its file. One user on one machine needs none of this: such a run is private anyway."""
 IN_PROJECT = """\
 These keys lie below the current folder. Git ignores them, but `COPY .` in a Dockerfile and uploads
 of the folder may not: keep them outside your project, as with --dir ~/dd-keys."""

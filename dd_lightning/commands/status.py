@@ -40,12 +40,13 @@ from dd_lightning.transport import (
     lookup,
     parse_address,
 )
+from dd_lightning.transport.keys import OF_ITS_USER
 
 # --- How an operator's command reaches a running syncer: by address or run folder, bounded --------
 
 
 UNREACHABLE, UNWELL = ExitCode.FAILED, ExitCode.UNWELL
-KEYS_FOLDER = "keys"  # of a run that the launcher started with launcher.keys=true
+KEYS_FOLDER = "keys"  # of a run whose launcher has made key files
 TIMEOUT_S = 5.0
 CONNECT_S = 60.0  # at most, however long the answer may take
 EVERY_S = 1.0  # between two looks of --watch
@@ -68,7 +69,7 @@ def add_arguments(parser: argparse.ArgumentParser, timeout_s: float) -> None:
         "--key",
         metavar="FILE",
         help="Authenticate with this operator's key file (default: the launcher's key in the "
-        "run's folder).",
+        "run's folder, or else your own key).",
     )
     parser.add_argument(
         "--timeout",
@@ -117,7 +118,13 @@ class Asker:
             raise SettingError(f"--timeout is {timeout_s:g}; allowed: seconds above 0.")
         self.timeout_s = timeout_s
         self.target = target
-        self._address = address_of(each_syncer(target)[0])
+        try:
+            self._address = address_of(each_syncer(target)[0])
+        except PermissionError as error:
+            raise SettingError(
+                f"{error.filename} cannot be read, since a run's folder is private to its owner. "
+                "Give the syncer's address, and an operator's key with --key."
+            ) from error
         key = None if key is None else local_path("--key", key)
         if key is None:  # what the launcher made in a run folder
             made = key_file(Path(target) / KEYS_FOLDER, OPERATOR, OPERATOR)
@@ -219,7 +226,8 @@ def _unreachable(address: str, error: OSError) -> str:
     if isinstance(error, Declined):
         return cause
     if "asks for a key" in cause:
-        return f"the syncer at {address} asks for a key: set --key to an operator's key file."
+        advice = f"set --key to an operator's key file. {OF_ITS_USER}"
+        return f"the syncer at {address} asks for a key: {advice}"
     return (
         f"no answer of a syncer at {address} ({cause}). It may have ended or be starting, or the "
         "address is not the one that it printed (RUN/syncer/ports.json has it). For a run that has "

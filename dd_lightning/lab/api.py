@@ -23,6 +23,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict, read_write
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
+from dd_lightning.host.users import writing_privately
 from dd_lightning.lab.commands.launch import (
     DRAWS_SIMULATION,
     RunFailed,
@@ -101,12 +102,13 @@ def launch(config: DictConfig | Mapping[str, Any], folder: str | os.PathLike[str
     values: Any = OmegaConf.to_container(settings)
     overrides = _still_true(list(full_config.hydra.overrides.task), values)
     _check(full_config, values, overrides)
-    if not holds_run(path):
-        (path / ".hydra").mkdir(parents=True, exist_ok=True)
-        for name, record in (("config.yaml", values), ("overrides.yaml", overrides)):
-            write_atomically(path / ".hydra" / name, OmegaConf.to_yaml(mask(record)))
-    with _as_hydra_job(full_config, path):
-        run_experiment(settings)
+    with writing_privately(path):
+        if not holds_run(path):
+            (path / ".hydra").mkdir(exist_ok=True)
+            for name, record in (("config.yaml", values), ("overrides.yaml", overrides)):
+                write_atomically(path / ".hydra" / name, OmegaConf.to_yaml(mask(record)))
+        with _as_hydra_job(full_config, path):
+            run_experiment(settings)
     return path
 
 

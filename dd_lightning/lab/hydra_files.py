@@ -1,10 +1,11 @@
-"""Adapts Hydra to our commands: our YAML reader, masked secrets, and a fix for Python 3.14."""
+"""Adapts Hydra to our commands: our YAML reader, private folders, masked secrets, Python 3.14."""
 
 from __future__ import annotations
 
 import argparse
+import copy
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +13,14 @@ import yaml
 from hydra._internal.core_plugins import file_config_source
 from hydra._internal.sources_registry import SourcesRegistry
 from hydra.core.hydra_config import HydraConfig
+from hydra.experimental.callback import Callback
 from hydra.plugins.config_source import ConfigResult
 from hydra.types import RunMode
-from omegaconf import OmegaConf
+from omegaconf import DictConfig, OmegaConf
 
 from dd_lightning.errors import SettingError
-from dd_lightning.files import write_atomically
+from dd_lightning.files import is_url, write_atomically
+from dd_lightning.host.users import writing_privately
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.yaml_files import parse_yaml, read_text
 
@@ -48,6 +51,32 @@ def use_our_yaml_reader() -> None:
     This writes into Hydra's registry, since there is no public way to replace a source.
     """
     SourcesRegistry.instance().types[FileConfigSource.scheme()] = FileConfigSource
+
+
+class PrivateFolder(Callback):
+    """Makes the folder of a run or a sweep before Hydra does, which would leave it open to all."""
+
+    def __init__(self) -> None:
+        self._writing = ExitStack()
+
+    def on_run_start(self, config: DictConfig, **_: Any) -> None:
+        self._enter(config, "run")
+
+    def on_multirun_start(self, config: DictConfig, **_: Any) -> None:
+        self._enter(config, "sweep")
+
+    def on_run_end(self, config: DictConfig, **_: Any) -> None:
+        self._writing.close()
+
+    def on_multirun_end(self, config: DictConfig, **_: Any) -> None:
+        self._writing.close()
+
+    def _enter(self, config: DictConfig, kind: str) -> None:
+        if OmegaConf.is_interpolation(config.hydra[kind], "dir"):  # It may use `${hydra:...}`.
+            HydraConfig.instance().set_config(copy.deepcopy(config))
+        if not is_url(folder := str(config.hydra[kind].dir)):
+            with suppress(OSError):  # Hydra fails at the same folder, and its error ends the launch
+                self._writing.enter_context(writing_privately(Path(folder)))
 
 
 def mask_hydra_records() -> None:

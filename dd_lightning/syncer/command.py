@@ -13,7 +13,9 @@ import gc
 import json
 import logging
 import os
+import shlex
 import sys
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -21,7 +23,9 @@ from msgspec.structs import replace
 
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import ExitCode, OutageError, SettingError, report_error
+from dd_lightning.files import naming_errors
 from dd_lightning.host.cores import usable_cores
+from dd_lightning.host.users import make_own_folder, private_files
 from dd_lightning.protocol import AUTO, MOVED
 from dd_lightning.records import write_summary
 from dd_lightning.records.running_summary import read_results
@@ -33,6 +37,7 @@ from dd_lightning.syncer.run import SyncerRun
 from dd_lightning.syncer.settings import SyncerSettings, parse
 from dd_lightning.syncer.shards.further import FurtherSyncer
 from dd_lightning.transport import Address, is_loopback, parse_address
+from dd_lightning.transport.addresses import whole_run
 
 if TYPE_CHECKING:
     from dd_lightning.syncer.metrics import Monitor
@@ -54,6 +59,7 @@ def main(argv: list[str] | None = None) -> int:
     with contextlib.ExitStack() as close:
         try:
             settings = parse(sys.argv[1:] if argv is None else argv)
+            _keep_private(settings.run_dir, close)
             process = _Process(settings, close)
             if settings.config.part[0]:
                 return EXIT_CODES[process.serve_the_first(settings, close)]
@@ -67,6 +73,15 @@ def main(argv: list[str] | None = None) -> int:
         reach("end.summary")
         process.summarize(status)
     return EXIT_CODES[status]
+
+
+def _keep_private(run_dir: Path, close: contextlib.ExitStack) -> None:
+    """Close all that the syncer writes to other users, also in a mirror on a local path."""
+    with naming_errors(run_dir, Path(run_dir.anchor)):
+        make_own_folder(whole_run(run_dir))
+    close.enter_context(private_files())
+    with contextlib.suppress(OSError):  # it is new, or its file system has no modes
+        (run_dir / "syncer").chmod(0o700)  # earlier releases left their checkpoints open
 
 
 class _Process:
@@ -149,7 +164,7 @@ class _Process:
             log.error(
                 "summary.json cannot be written (%s): free space, then `dd-lightning report %s`",
                 error,
-                self._run_dir,
+                shlex.quote(str(self._run_dir)),
             )
 
 

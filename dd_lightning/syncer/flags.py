@@ -54,7 +54,8 @@ def make_parser() -> argparse.ArgumentParser:
         "--key",
         type=_path,
         metavar="FILE",
-        help="Encrypt all traffic with this syncer.key from `dd-lightning keys new`.",
+        help="Use this syncer.key from `dd-lightning keys new`, which learners on other machines "
+        "need (default: your own key, which lets in only you).",
     )
     add(
         "--allow",

@@ -31,6 +31,8 @@ from dd_lightning.transport import (
     parse_address,
     rendezvous_values,
 )
+from dd_lightning.transport.addresses import require_loopback
+from dd_lightning.transport.keys import user_syncer_keys
 from dd_lightning.transport.rendezvous import of_a_shard
 
 MOST_FILES = 1 << 16
@@ -146,6 +148,9 @@ def _bind(
 ) -> tuple[SyncerChannel, StoreServer]:
     """The store at `address` and the channel at the next port: both, or neither and OSError."""
     host, keys = address.host, settings.keys
+    if keys is None and not config.insecure:
+        require_loopback(host, allowed=False)
+        keys = user_syncer_keys()
     with contextlib.ExitStack() as bound:
         try:
             channel = SyncerChannel(host, address.port + 1, insecure=config.insecure, keys=keys)

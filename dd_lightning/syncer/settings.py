@@ -249,8 +249,8 @@ def _check_listen(listen: str, open_to_others: bool) -> None:
         raise refuse("--listen", listen, allowed)
     if not open_to_others and not is_loopback(address.host):
         fix = (
-            "Traffic is not encrypted: make keys with `dd-lightning keys new` and give --key and "
-            "--allow; or, on a network you trust, insecure=true."
+            "Other machines need key files: make them with `dd-lightning keys new` and give --key "
+            "and --allow; or, on a network you trust, insecure=true."
         )
         raise refuse("--listen", listen, "a loopback address", fix)
 

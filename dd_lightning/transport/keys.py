@@ -5,7 +5,10 @@ file of the latter also holds the syncer's public key, which so travels by hand 
 from the rendezvous store. The public keys of all who may come in stand in `allowed.yaml`.
 
 With keys on, no byte of a message is taken before its sender has proven to hold the secret of a
-key on that list: ZeroMQ asks by ZAP, `KeyChecker` answers. Without keys the channel is plain.
+key on that list: ZeroMQ asks by ZAP, `KeyChecker` answers.
+
+A syncer that is given no key files has its user's own key, and lets in only who holds that too.
+So one user's processes find each other without any step. Only `insecure` makes a channel plain.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import contextlib
 import hashlib
 import logging
 import os
-import stat
+import shlex
 import struct
 import time
 from collections import deque
@@ -29,17 +32,19 @@ import zmq
 from zmq.utils import z85
 
 from dd_lightning.errors import SettingError
-from dd_lightning.files import write_atomically
+from dd_lightning.files import naming_errors, taking_turns, write_atomically
+from dd_lightning.host.users import OTHERS, make_own_folder, state_folder
 from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.transport.addresses import unmapped
 
 SYNCER, LEARNER, OPERATOR = "syncer", "learner", "operator"
 SYNCER_FILE, ALLOWED_FILE = "syncer.key", "allowed.yaml"
+USER_FILE = "user.key"  # in the user's `state_folder`
 KEY_CHARS = 40  # of a key in Z85, the form ZeroMQ takes
 SECRET_FILES = ("*.key", "*.site")
 SECRET_MODE = 0o600
-OTHERS = stat.S_IRWXG | stat.S_IRWXO
 MAKE = "Make one with `dd-lightning keys new`."
+OF_ITS_USER = "A run without key files is open only to the user who has started it."
 _SYNCER_HEAD = """\
 # SECRET key of the syncer of a dd_lightning run. It stays on the syncer's machine:
 #   dd-lightning syncer --key {name} --allow {allowed} --listen tcp://0.0.0.0:29400 ...
@@ -48,6 +53,10 @@ _DIAL_HEAD = """\
 # SECRET key of {who} of a dd_lightning run, and the syncer's public key. Copy it
 # to that machine alone, by a way you trust; it stays readable by its user only (chmod 600).
 #   {use}
+"""
+_USER_HEAD = """\
+# SECRET key of all your dd_lightning runs that have no key files of their own. If you delete it,
+# the next run makes another, and syncers that are running let nobody in until they are restarted.
 """
 _ALLOWED_HEAD = """\
 # Public keys of all who may come in, for `dd-lightning syncer --allow`. Nothing here is secret.
@@ -88,7 +97,7 @@ class SyncerKeys:
 
     public: bytes
     secret: bytes = field(repr=False)
-    allow: Path
+    allow: Path | None  # None: only the holder of this very pair comes in, and may do everything
 
     @property
     def fingerprint(self) -> str:
@@ -124,6 +133,47 @@ def load_dial_keys(path: Path) -> DialKeys:
     """
     values = _read_secret(path, (LEARNER, OPERATOR))
     return DialKeys(*_pair(path, values), _key(path, values, "syncer"), str(path))
+
+
+def make_user_key() -> Path:
+    """Return the file of this user's own key, which is made at its first use."""
+    path = state_folder() / USER_FILE
+    if not path.exists():
+        with naming_errors(path, Path(path.anchor)):
+            make_own_folder(path.parent)
+        with taking_turns(path):
+            if not path.exists():
+                public, secret = zmq.curve_keypair()
+                text = _text(_USER_HEAD, kind=OPERATOR, public=public, secret=secret, syncer=public)
+                write_atomically(path, text, private=True)
+    return path
+
+
+def user_syncer_keys() -> SyncerKeys:
+    """Return the keys of a syncer that was given none."""
+    own = _load_user_key(make_user_key())
+    return SyncerKeys(own.public, own.secret, None)
+
+
+def user_dial_keys(hint: str) -> DialKeys | None:
+    """Return this user's own key, if the syncer's fingerprint `hint` says that it has that one."""
+    if not hint or not (path := state_folder() / USER_FILE).exists():
+        return None
+    own = _load_user_key(path)
+    return own if own.fingerprint == hint else None
+
+
+def _load_user_key(path: Path) -> DialKeys:
+    try:
+        own = load_dial_keys(path)
+    except SettingError:
+        own = None
+    if own is None or own.syncer != own.public:
+        raise SettingError(
+            f"your key {path} is damaged, or others can read it. Delete it: the next syncer that "
+            "you start makes a new one."
+        )
+    return own
 
 
 def read_allowed(allow: Path) -> dict[bytes, str]:
@@ -163,7 +213,8 @@ def _read_secret(path: Path, kinds: Sequence[str]) -> dict[str, Any]:
     if os.name == "posix" and path.stat().st_mode & OTHERS:
         raise SettingError(
             f"the key file {path} can be read or written by others; allowed: by its user alone. "
-            f"If nobody has copied it: chmod 600 {path}. Otherwise make new keys."
+            f"If nobody has copied it: chmod 600 {shlex.quote(str(path))}. Otherwise make new "
+            "keys."
         )
     return values
 
@@ -254,7 +305,7 @@ def key_file(folder: Path, kind: str, name: str) -> Path:
 
 def make_private_folder(folder: Path) -> None:
     """Make a folder for secret files, which git and SkyPilot's rsync are told to leave out."""
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    make_own_folder(folder)
     git, sky = folder / ".gitignore", folder / ".skyignore"
     # a new .skyignore at the top of a project would turn its .gitignore off
     is_project = any(folder.iterdir())
@@ -324,7 +375,8 @@ def about_keys(keys: DialKeys | None, hint: str, option: str) -> str:
     decides. `option`: how this one is given its key file, as "DD_KEY to this learner".
     """
     if keys is None:
-        return f" The syncer there asks for a key: set {option}'s key file." if hint else ""
+        asks = f" The syncer there asks for a key: set {option}'s key file. {OF_ITS_USER}"
+        return asks if hint else ""
     mine = f" {keys.file} is for the syncer with key {keys.fingerprint}"
     if not hint:
         return f"{mine}; the one there says it has none (dd-lightning syncer --key)."
@@ -355,7 +407,7 @@ class KeyChecker:
     def __init__(self, context: zmq.Context, keys: SyncerKeys) -> None:
         self._keys = keys
         self._stamp, self._looked_s = self._changed(), time.monotonic()
-        self.listed = read_allowed(keys.allow)
+        self.listed = read_allowed(keys.allow) if keys.allow else {keys.public: SYNCER}
         self.also: dict[bytes, str] = {}  # at a further syncer: the first one, and its own list
         self._refused: deque[tuple[str, str]] = deque(maxlen=REFUSALS_KEPT)  # (host, reason)
         self.socket = context.socket(zmq.REP)
@@ -421,7 +473,7 @@ class KeyChecker:
 
     def _reread(self) -> None:
         stamp, self._looked_s = self._changed(), time.monotonic()
-        if stamp == self._stamp:
+        if stamp == self._stamp or self._keys.allow is None:
             return
         self._stamp = stamp
         try:
@@ -432,7 +484,7 @@ class KeyChecker:
     def _changed(self) -> list[tuple[Path, int, int]]:
         """Names, times and sizes of the allow-list's files."""
         found = []
-        for file in _lists_in(self._keys.allow):
+        for file in _lists_in(self._keys.allow) if self._keys.allow else ():
             with contextlib.suppress(OSError):  # gone: the list has changed, which is asked here
                 state = file.stat()
                 found.append((file, state.st_mtime_ns, state.st_size))

@@ -29,7 +29,13 @@ from dd_lightning.transport.frames import (
     Waker,
     readable,
 )
-from dd_lightning.transport.keys import OVERHEAD_BYTES, DialKeys, about_keys, secure_dialer
+from dd_lightning.transport.keys import (
+    OVERHEAD_BYTES,
+    DialKeys,
+    about_keys,
+    secure_dialer,
+    user_dial_keys,
+)
 from dd_lightning.transport.pieces import KeptPayloads, Payloads, connections_for
 from dd_lightning.transport.proxies import Tunnels
 from dd_lightning.transport.rendezvous import Rendezvous
@@ -69,6 +75,8 @@ class Declined(ChannelError):
 
 class LearnerChannel:
     """Connects in at most `connect_timeout_s`; with `keys`, to the holder of the syncer's key only.
+
+    Without `keys` it takes the user's own, if the syncer has that one.
 
     Args:
         most_bytes: of a payload, either way. It decides the number of connections; 0: for control
@@ -110,7 +118,8 @@ class LearnerChannel:
         self._pieces = connections_for(most_bytes)
         self._kept = kept if kept is not None else KeptPayloads()
         self._payloads = Payloads(self.session, self._send_over, self._kept, most_bytes)
-        self._keys = keys
+        keys = self._keys = keys or user_dial_keys(rendezvous.key_fingerprint)
+        self._lacks_key = keys is None and bool(rendezvous.key_fingerprint)
         self._about_keys = about_keys(keys, rendezvous.key_fingerprint, self.OWN_KEY)
         self._overhead = OVERHEAD_BYTES if keys is not None else 0
         self._context = zmq.Context()
@@ -193,7 +202,8 @@ class LearnerChannel:
                         self._descriptors.setdefault(role, value)
                         if role != CONTROL:
                             prefer_bbr(self._descriptors[role])
-                    elif event == zmq.Event.HANDSHAKE_SUCCEEDED:
+                    # A syncer that names a key and then greets without one is an impostor.
+                    elif event == zmq.Event.HANDSHAKE_SUCCEEDED and not self._lacks_key:
                         poller.unregister(monitored)
                         del waiting[monitored]
                         self._hello(role, deadline)

@@ -23,6 +23,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from dd_lightning.host.users import leads_to_another_user
 from dd_lightning.protocol import PROTOCOL_VERSION
 from dd_lightning.transport.addresses import (
     Address,
@@ -295,6 +296,7 @@ def lookup(address: str, timeout_s: float) -> Rendezvous:
             said = _SAID.pack(_MARK, PROTOCOL_VERSION)
             remote.sendall(struct.pack("=BIB", VALIDATE, MAGIC, PING) + said + _WAIT_FOR_KEYS)
             receive(remote, len(said) + 1, deadline)
+            is_foreign = proxy is None and leads_to_another_user(remote)
             remote.sendall(_GET_KEYS + _GET_PEER)
             values = {key: _answer(remote, deadline) for key in KEYS}
             part, others, peer = (0, 1), "", None
@@ -321,6 +323,11 @@ def lookup(address: str, timeout_s: float) -> Rendezvous:
         if proxy is not None:
             return Rendezvous(
                 target.host, target.port, fingerprint, False, proxy, part, other_shards
+            )
+        if is_foreign and not fingerprint:
+            raise RendezvousError(
+                f"{target}: another user of this machine listens there, without a key. Start "
+                "your syncer on another port. To join that user's run, both need key files."
             )
         if not advertised and _needs_relay(remote, deadline, peer):
             port = target.port

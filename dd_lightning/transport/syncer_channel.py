@@ -323,6 +323,7 @@ class SyncerChannel:
         self._monitor = Monitor(self._context, self._router, watched)
         self._waker = Waker()
         self._gate = KeyChecker(self._context, keys) if keys is not None else None
+        self._list = self._gate if keys is not None and keys.allow else None  # of several keys
         self._poller = zmq.Poller()
         for source in (self._router, self._monitor.socket, self._waker.reader):
             self._poller.register(source, zmq.POLLIN)
@@ -626,12 +627,12 @@ class SyncerChannel:
         return name or ""
 
     def allowed_learners(self) -> set[str] | None:
-        """Return the learners that the allow-list names; None in a run without keys."""
-        return None if self._gate is None else self._gate.learners()
+        """Return the learners that the allow-list names; None in a run without one."""
+        return None if self._list is None else self._list.learners()
 
     def allowed_keys(self) -> dict[bytes, str]:
-        """Return the allow-list as it was last read; it is empty in a run without keys."""
-        return {} if self._gate is None else self._gate.listed
+        """Return the allow-list as it was last read; it is empty in a run without one."""
+        return {} if self._list is None else self._list.listed
 
     def allow_also(self, keys: Mapping[bytes, str]) -> None:
         """Let these keys in too, in place of those that were given here before."""
@@ -644,8 +645,8 @@ class SyncerChannel:
 
     def is_operator(self, session: str) -> bool:
         """Whether it may stop and save the run: with a key that the allow-list names "operator
-        ...", or in a run without keys."""
-        return self._gate is None or self.key_name(session).partition(" ")[0] == OPERATOR
+        ...", or in a run without an allow-list."""
+        return self._list is None or self.key_name(session).partition(" ")[0] == OPERATOR
 
     def wire_bytes(self, session: str) -> tuple[int, int]:
         """(up, down) of a session, ended ones too, framing included."""

@@ -24,6 +24,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.host.cores import usable_cores
 from dd_lightning.host.gpus import showing_only
+from dd_lightning.host.users import make_own_folder, users_umask
 from dd_lightning.lab.launch.early import package_of
 from dd_lightning.lab.launch.forks import PYTHON, ForkServer
 from dd_lightning.lab.launch.jobs.devices import COUNT, PROBLEM, deal_gpus, visible_gpus
@@ -55,6 +56,7 @@ from dd_lightning.transport import (
     new_keys,
 )
 from dd_lightning.transport.addresses import held_pair
+from dd_lightning.transport.keys import make_user_key
 
 CONFIG = "config.yaml"  # of the whole run, resolved
 PROXY_CONFIG = "proxy.json"
@@ -87,7 +89,7 @@ class ChildFailed(RuntimeError):
 
 def write_configs(settings: Settings, folder: Path) -> None:
     """Write what the processes read: `config.yaml`, `syncer.yaml` and the keys, if any."""
-    folder.mkdir(parents=True, exist_ok=True)
+    make_own_folder(folder)
     make_folders(folder, settings.experiment.syncers)
     for name, values in ((CONFIG, settings.values), (SYNCER_CONFIG, settings.syncer.to_dict())):
         text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
@@ -337,9 +339,13 @@ class ProcessStarter:
         if settings.proxied:
             host = environment["DD_VIA"] = proxy_host(learner)
             address = ",".join(f"tcp://{host}:{port}" for port in self._ports())
+            if not key.exists() and not settings.syncer.insecure:
+                key = make_user_key()  # the proxy would hide who listens on the syncer's port
         environment |= learner_identity(address, learner, key if key.exists() else None)
         forks, log = None if settings.experiment.is_script else self._forks, own / "learner.log"
-        return self._start(learner_role(learner), command, environment, log=log, forks=forks)
+        make_own_folder(own)
+        with users_umask():
+            return self._start(learner_role(learner), command, environment, log=log, forks=forks)
 
     def _start(
         self,
