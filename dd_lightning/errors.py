@@ -55,17 +55,17 @@ class StorageError(OSError):
     """A file cannot be written, because its folder is full, read-only or missing: one line."""
 
     def __str__(self) -> str:
-        return f"Cannot write {self.filename}: {self.strerror}. {_REMEDIES[self.errno or 0]}"
+        verb = "use" if self.errno == errno.EACCES else "write"
+        return f"Cannot {verb} {self.filename}: {self.strerror}. {_REMEDIES[self.errno or 0]}"
 
 
 _MAKE_ROOM = "Make room on that disk, and try again."
-_ALLOW = "Make its folder writable for this user, or use another folder."
 _REMEDIES = {
     errno.ENOSPC: _MAKE_ROOM,
     errno.EDQUOT: _MAKE_ROOM,
     errno.EFBIG: "Raise the limit on a file's size (`ulimit -f`), or use another disk.",
-    errno.EROFS: _ALLOW,
-    errno.EACCES: _ALLOW,
+    errno.EROFS: "Make its folder writable, or work on a copy in another place.",
+    errno.EACCES: "Give this user access to it and its folder, or use another folder.",
     errno.ENOENT: "Create or mount its folder, or use another folder.",
     errno.ENOTDIR: "A part of that path is a file, so use another path.",
     errno.EISDIR: "Name a file in place of that folder.",
@@ -77,6 +77,16 @@ def storage_error(error: OSError, path: str | os.PathLike[str]) -> StorageError 
     if error.errno not in _REMEDIES:
         return None
     return StorageError(error.errno, os.strerror(error.errno), os.fspath(path))
+
+
+def refused_by_disk(error: BaseException) -> StorageError | None:
+    """Return `error` as a StorageError, if it says that a file's disk is full or closed to us."""
+    if isinstance(error, StorageError):
+        return error
+    refusals = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES)
+    if isinstance(error, OSError) and error.errno in refusals and isinstance(error.filename, str):
+        return storage_error(error, error.filename)
+    return None
 
 
 def wants_traceback() -> bool:
@@ -92,6 +102,7 @@ def wrong_setting(error: BaseException) -> str | None:
 def report_error(error: BaseException, prefix: str = "") -> ExitCode:
     """Print a wrong setting or an outage as one line and return its exit code; raise a bug."""
     said = wrong_setting(error)
+    error = error if wants_traceback() else refused_by_disk(error) or error
     if wants_traceback() or (said is None and not isinstance(error, OutageError | StorageError)):
         raise error
     print(prefix + " ".join((said or str(error)).split()), file=sys.stderr, flush=True)

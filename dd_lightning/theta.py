@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from dd_lightning.algorithm import canonical_name, join_rows, split_name
+from dd_lightning.checksums import DamagedFile, is_sound
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol import Extra, Fate, Layout
 from dd_lightning.protocol.layout import interleaved
@@ -87,12 +88,14 @@ def read_checkpoint(path: str | os.PathLike[str]) -> SyncerCheckpoint:
     """Read a syncer's checkpoint; the outer optimizer's state stays on disk.
 
     Raises:
-        ValueError: the file is not a syncer's checkpoint.
+        ValueError: the file is damaged, or is not a syncer's checkpoint.
     """
     path = Path(path)
     loaded: dict[str, Any] = {}
-    if path.is_file() and zipfile.is_zipfile(path):
+    if is_sound(path):
         loaded = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+    elif path.is_file() and (path.suffix == ".ckpt" or zipfile.is_zipfile(path)):
+        raise DamagedFile(path, "Put back a copy of it, or take another checkpoint of the run.")
     if STATE_KEY not in loaded:
         raise SettingError(
             f"checkpoint is {str(path)!r}; allowed: a file that a syncer wrote "

@@ -27,8 +27,9 @@ class MadeUpRuns:
     def play(self, folder: Path, values: Mapping[str, Any]) -> float:
         seed, lr = values["seed"], values["algorithm"]["outer"]["lr"]
         self.played.append((folder.name, seed, lr))
-        assert not (folder / "learners").exists(), "an earlier start's files are still there"
-        (folder / "learners" / "0").mkdir(parents=True)
+        assert not (folder / "learners/0/learner.log").exists(), "an earlier start's file is left"
+        (folder / "learners" / "0").mkdir(parents=True, exist_ok=True)
+        (folder / "learners/0/learner.log").touch()
         loss = 2.0 + (0.7 if lr == "auto" else lr) / 10 + seed / 1000
         tape = Tape()
         tape.start(values["learners"], [30, 10], task=values["task"])

@@ -6,9 +6,7 @@ Example:
 
 from __future__ import annotations
 
-import contextlib
 import shlex
-import shutil
 import sys
 import time
 import uuid
@@ -20,7 +18,9 @@ from typing import Any
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.commands.status import TIMEOUT_S, UNREACHABLE, Asker, add_arguments
 from dd_lightning.errors import OutageError, SettingError
-from dd_lightning.files import local_path
+from dd_lightning.files import appearing, local_path, naming_errors, taking_turns
+from dd_lightning.host.users import writing_privately
+from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import RunLock, RunLocked
 from dd_lightning.transport import Declined, each_syncer
@@ -112,27 +112,41 @@ def _of_stopped_run(folder: Path, to: int | list[str], allows_mixed: bool) -> di
     from dd_lightning.syncer.rollback import plan, roll_back
 
     found = plan(folder / "syncer", to, allows_mixed=allows_mixed)
-    return roll_back(folder, found, _announce(asdict(found)))
+    with writing_privately(folder):
+        return roll_back(folder, found, _announce(asdict(found)))
 
 
 def _branch(target: str, to: int | list[str], allows_mixed: bool, into: Path) -> None:
     from dd_lightning.syncer.rollback import branch, plan, separate_branch
 
-    if into.exists() and not (into.is_dir() and not any(into.iterdir())):
-        raise SettingError(f"--into is {str(into)!r}; allowed: a new or empty folder.")
+    _check_free(into)
     folder = _first_folder(target)
     run = local_path("target", target)
     found = plan(folder / "syncer", to, allows_mixed=allows_mixed)
     number = _announce(asdict(found))
     run_id = uuid.uuid4().hex[:12]
-    with contextlib.ExitStack() as on_error:
-        on_error.callback(shutil.rmtree, into, ignore_errors=True)
-        branch(folder, found, number, into / folder.relative_to(run), run_id)
+    place = into.resolve()
+    with naming_errors(place.parent):
+        place.parent.mkdir(parents=True, exist_ok=True)
+    with taking_turns(place), appearing(place) as new:
+        _check_free(into)  # another command may have had its turn first
+        new.mkdir(mode=0o700)
+        branch(folder, found, number, new / folder.relative_to(run), run_id)
         for other in each_syncer(str(run))[1:]:
-            (into / Path(other).name / "syncer").mkdir(parents=True)
-        said = separate_branch(run, into, run_id)
-        on_error.pop_all()
+            (new / Path(other).name / "syncer").mkdir(parents=True)
+        said = separate_branch(run, new, run_id)
     print(*said, _how_to_resume(into), sep="\n")
+
+
+def _check_free(into: Path) -> None:
+    """Refuse a place that the finished branch cannot take in one rename."""
+    if into.exists() and not (into.is_dir() and not any(into.iterdir())):
+        raise SettingError(f"--into is {str(into)!r}; allowed: a new or empty folder.")
+    if into.resolve().is_mount() or into.resolve() == Path.cwd():
+        raise SettingError(
+            f"--into is {str(into)!r}, a mount point or the working folder; allowed: a folder that "
+            f"can be replaced as a whole, such as {into / 'branch'}."
+        )
 
 
 def _first_folder(target: str) -> Path:
@@ -172,8 +186,9 @@ def _how_to_resume(run: Path) -> str:
         if read_stored(run / "config.yaml").get("mode") == "simulate":
             export = shlex.join(["dd-lightning", "export", str(run)])
             return f"a simulated run cannot go on; to get these weights: {export}"
-        words = ["launch", "launcher.resume=last", f"hydra.run.dir={run}"]
-    elif (count := len(each_syncer(str(run)))) > 1:
+        where = setting_as_typed("hydra.run.dir", run)
+        return f"to go on from there: dd-lightning launch launcher.resume=last {where}"
+    if (count := len(each_syncer(str(run)))) > 1:
         words += ["--shard", f"0/{count}"]
         return f"to go on from there, and likewise for each shard: dd-lightning {shlex.join(words)}"
     return f"to go on from there: dd-lightning {shlex.join(words)}"

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from dd_lightning.checksums import sealed, unsealed
 from dd_lightning.files import write_atomically
 from dd_lightning.settings.masking import mask, mask_text
 
@@ -144,13 +145,14 @@ class Account:
         """Replace the file at `path`; a reader sees the old one or the new one."""
         path.parent.mkdir(parents=True, exist_ok=True)
         known = {reason: list(hashes) for reason, hashes in self.known.items()}
-        write_atomically(path, json.dumps(self.to_dict() | {"known": known}, indent=1) + "\n")
+        text = json.dumps(self.to_dict() | {"known": known}, indent=1)
+        write_atomically(path, sealed(text.encode()), fsync=False)  # it is written often
 
     @classmethod
     def load(cls, path: Path) -> Account:
         """Read what `write` wrote. A damaged file gives a warning and an empty account."""
         try:
-            return cls.from_dict(json.loads(path.read_bytes()))
+            return cls.from_dict(json.loads(unsealed(path.read_bytes())))
         except (ValueError, KeyError, TypeError) as error:
             log.warning("%s is damaged and not counted: %r", path, error)
             return cls()

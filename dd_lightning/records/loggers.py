@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import importlib.util
-import json
 import logging
 import math
 import os
@@ -29,9 +28,9 @@ from typing import Any, ClassVar
 
 import yaml
 
+from dd_lightning.checksums import read_json, write_json
 from dd_lightning.errors import SettingError
 from dd_lightning.extras import how_to_install
-from dd_lightning.files import write_atomically
 from dd_lightning.records.bounded import drop_oldest
 from dd_lightning.records.follower import Follower
 from dd_lightning.records.lightning_logger import TARGET, LightningWriter, check_packages
@@ -50,7 +49,7 @@ from dd_lightning.records.points import (
 )
 from dd_lightning.records.quality import EXAMPLES
 from dd_lightning.records.running_summary import saved_record
-from dd_lightning.records.tape import EVALUATIONS, TAPE, Event, occasion_of
+from dd_lightning.records.tape import EVALUATIONS, TAPE, Event, occasion_of, parse_evaluation
 from dd_lightning.records.tape_parts import read_lines, uncompressed
 from dd_lightning.records.utilization import read_mfu
 from dd_lightning.settings.masking import mask
@@ -164,7 +163,7 @@ def archive_aim_run(folder: Path, loggers: Mapping[str, Mapping[str, Any]]) -> N
         return
     try:
         info = RunInfo("", folder, 0.0, settings={**AimWriter.settings, **loggers["aim"]})
-        run = AimWriter.open(info, json.loads(state.read_text())["key"])
+        run = AimWriter.open(info, read_json(state, dict, "")["key"])
         run.archived = True
         run.close()
     except Exception as error:
@@ -319,7 +318,8 @@ class RunLog:
             pause_s = min(2 * pause_s, LAST_RETRY_S)
 
     def _load_state(self) -> None:
-        state = json.loads(self._state_file.read_text()) if self._state_file.is_file() else {}
+        fix = "Delete it; the logger then begins a new run."
+        state = read_json(self._state_file, dict, fix) if self._state_file.is_file() else {}
         self.key = state.get("key")
         self._evaluated = {tuple(one) for one in state.get("evaluations", ())}
         for event in self._past:
@@ -389,8 +389,8 @@ class RunLog:
         file, points = self._info.folder / EVALUATIONS, self._tape.state
         for line in read_lines(file, self._evaluations_offset) if file.exists() else ():
             self._evaluations_offset += len(line)
-            row = {"metrics": {}, **json.loads(line), "event": "evaluation"}
-            if occasion_of(row) not in self._evaluated:
+            row = parse_evaluation(line)
+            if row and occasion_of(row) not in self._evaluated:
                 self._waiting[occasion_of(row)] = row
         drop_oldest(self._waiting, MOST_REMEMBERED)
         for occasion, waiting in list(self._waiting.items()):
@@ -411,7 +411,7 @@ class RunLog:
     def _save_state(self) -> None:
         self._state_file.parent.mkdir(exist_ok=True)
         state = {"key": self.key, "offset": self._written, "evaluations": sorted(self._evaluated)}
-        write_atomically(self._state_file, json.dumps(state | self._place))
+        write_json(self._state_file, state | self._place)
 
 
 # --- Writers --------------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
@@ -11,7 +12,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from dd_lightning.files import write_atomically
+from dd_lightning.checksums import DamagedFile, read_json, write_json
 from dd_lightning.records.data_account import ACCOUNT, Account
 
 REPORT = "report"  # `Query.what`
@@ -107,7 +108,8 @@ class SiteReports:
             self._compare(site, report.dataset, account)
         reason = _printable(report.reason)
         state = msgspec.structs.replace(report, accounts={}, warnings=(), logged=(), reason=reason)
-        write_atomically(folder / STATES.replace("*", str(report.rank)), msgspec.json.encode(state))
+        # The syncer's server must not wait for the disk, and the site reports again.
+        write_json(folder / STATES.replace("*", str(report.rank)), state, fsync=False)
         changes = self._run / CHANGES.format(site)
         return {"changes": msgspec.json.decode(changes.read_bytes()) if changes.exists() else {}}
 
@@ -147,8 +149,10 @@ def _is_news(said: set[str], text: str) -> bool:
 
 def final_report(run: Path, site: str) -> SiteReport | None:
     """Return the last report of a site that has ended: a failure, or else that of rank 0."""
-    files = (run / "learners" / site).glob(STATES)
-    reports = (msgspec.json.decode(file.read_bytes(), type=SiteReport) for file in files)
+    reports: list[SiteReport] = []
+    for file in (run / "learners" / site).glob(STATES):
+        with contextlib.suppress(DamagedFile):  # as if the site had not reported
+            reports.append(read_json(file, SiteReport, ""))
     ended = {report.rank: report for report in reports if report.exit_code is not None}
     first = ended.get(0)
     return first if first and (first.exit_code or ended.keys() >= {*range(first.ranks)}) else None

@@ -9,12 +9,14 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import statistics
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from dd_lightning.checksums import DamagedFile, read_json
 from dd_lightning.files import write_atomically
 from dd_lightning.records.data_account import read_account
 from dd_lightning.records.follower import savable
@@ -306,13 +308,27 @@ def total_of(summary: Mapping[str, Any], key: str) -> float:
     return known + summary["forgotten"][key] if "forgotten" in summary else known
 
 
+def with_account(run_dir: str | os.PathLike[str], summary: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's summary with the account of its data, if it has one."""
+    account = read_account(run_dir)
+    return dict(summary) if account is None else {**summary, "data": account.to_dict()}
+
+
 def write_summary(run_dir: str | os.PathLike[str], summary: Mapping[str, Any]) -> Path:
     """Write `summary.json` into the folder of a run, with the account of its data."""
-    path, account = Path(run_dir) / SUMMARY, read_account(run_dir)
-    if account is not None:
-        summary = {**summary, "data": account.to_dict()}
-    write_atomically(path, json.dumps(summary, indent=1, allow_nan=False) + "\n")
+    path = Path(run_dir) / SUMMARY
+    text = json.dumps(with_account(run_dir, summary), indent=1, allow_nan=False)
+    write_atomically(path, text + "\n")
     return path
+
+
+def read_summary(run_dir: Path) -> dict[str, Any]:
+    """Return the `summary.json` in the folder of a run. Raises DamagedFile or OSError."""
+    fix = f"`dd-lightning report {shlex.quote(str(run_dir))}` writes it again."
+    summary: dict[str, Any] = read_json(run_dir / SUMMARY, dict, fix)
+    if summary.get("status") not in ("finished", "failed", "interrupted"):
+        raise DamagedFile(run_dir / SUMMARY, fix)
+    return summary
 
 
 def _share(part: float, whole: float) -> float:

@@ -21,11 +21,10 @@ from io import FileIO
 from pathlib import Path
 from typing import IO, Any
 
-import msgspec
-
 from dd_lightning import crash_points
+from dd_lightning.checksums import sealed
 from dd_lightning.errors import SettingError
-from dd_lightning.files import replacing, sync_folder
+from dd_lightning.files import naming_errors, replacing, sync_folder
 from dd_lightning.records import tape_parts
 from dd_lightning.records.tape_parts import TapeError as TapeError
 from dd_lightning.settings.masking import mask, mask_text
@@ -94,6 +93,7 @@ FIELDS: dict[str, tuple[str, ...]] = {
 }
 
 Event = Mapping[str, Any]  # a line of the tape
+DAMAGED = "damaged"  # a field of the warning that readers get in place of a damaged row
 
 
 # --- Writing --------------------------------------------------------------------------------------
@@ -112,13 +112,14 @@ class TapeWriter:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = Path(path)
-        self.path.parent.mkdir(parents=True, exist_ok=True)
         self.error: OSError | None = None  # why events wait
         self._waiting = bytearray()  # rows, the first of them perhaps without its beginning
         # `compress` replaces the file from another thread. Writing never waits for an fsync.
         self._syncing, self._writing = threading.Lock(), threading.Lock()
         # Unbuffered: if the disk refuses a row, we have to know how much of it was written.
-        self._file: FileIO = open(self.path, "ab+", buffering=0)  # noqa: SIM115 (held for the run)
+        with naming_errors(self.path):
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            self._file: FileIO = open(self.path, "ab+", buffering=0)  # noqa: SIM115 (for the run)
         if self._file.seek(0, os.SEEK_END):
             with mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_READ) as content:
                 whole = content.rfind(b"\n") + 1
@@ -138,7 +139,7 @@ class TapeWriter:
         if missing:
             raise ValueError(f"the event {event!r} lacks {', '.join(missing)}")
         record = {"event": event, "t_s": round(t_s, 6), **clean(without_secrets(fields))}
-        row = json.dumps(record, separators=(",", ":"), allow_nan=False).encode() + b"\n"
+        row = sealed(json.dumps(record, separators=(",", ":"), allow_nan=False).encode()) + b"\n"
         if crash_points.is_next("tape.half_row"):
             self._file.write(row[: len(row) // 2])
         crash_points.reach("tape.half_row")
@@ -298,17 +299,23 @@ def runs_in(folder: str | os.PathLike[str]) -> list[Path]:
     return found
 
 
-def read_tape(path: str | os.PathLike[str]) -> Iterator[dict[str, Any]]:
+def read_tape(path: str | os.PathLike[str], needs_all: bool = False) -> Iterator[dict[str, Any]]:
     """Yield the events of a `tape.jsonl` in order, with those of its compressed earlier parts.
 
-    Half a line at the end, left by a crash, is ignored.
+    Half a line at the end, left by a crash, is ignored. A damaged row becomes a `warning` with
+    the field `damaged`.
+
+    Args:
+        needs_all: refuse a damaged row instead.
 
     Raises:
-        TapeError: a line is no event, a part is missing or damaged, or the tape's format is newer
-            than this version.
+        TapeError: a part is missing, or the tape's format is newer than this version.
     """
     for number, line in enumerate(tape_parts.read_lines(Path(path)), start=1):
-        yield parse_event(line, path, number)
+        event = parse_event(line, path, number)
+        if needs_all and DAMAGED in event:
+            raise TapeError(f"{path}, line {number} is damaged. Put back a copy of the event log.")
+        yield event
 
 
 def read_recent(path: Path) -> Iterator[dict[str, Any]]:
@@ -318,17 +325,14 @@ def read_recent(path: Path) -> Iterator[dict[str, Any]]:
     lines = tape_parts.read_lines(path, begin)
     if begin > offsets.start:
         next(lines)  # it lacks its beginning
-    yield from map(json.loads, lines)
+    yield from filter(None, map(_sound_event, lines))
 
 
 def parse_event(line: bytes, path: str | os.PathLike[str], number: int) -> dict[str, Any]:
-    """Return the event in a tape's line of that number. Raises TapeError."""
-    record = _parse(line, path, number)
-    if not isinstance(record, dict) or "event" not in record or "t_s" not in record:
-        raise TapeError(
-            f"{path}, line {number} is no row of an event log: it lacks event or t_s. Give the "
-            "tape.jsonl of a run."
-        )
+    """Return the event in a tape's line of that number, as `read_tape` does. Raises TapeError."""
+    if (record := _sound_event(line)) is None:
+        text = f"line {number} of {Path(path).name} is damaged, so its event is left out"
+        return {"event": "warning", "t_s": 0.0, "text": text, DAMAGED: True}
     if record["event"] == "run" and record.get("schema", 0) > SCHEMA:
         raise TapeError(
             f"{path} has event log schema {record['schema']}; this version reads up to {SCHEMA}. "
@@ -343,16 +347,27 @@ def last_second(path: str | os.PathLike[str]) -> float:
         return 0.0
     with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
         end = content.rfind(b"\n")
-        line = content[content.rfind(b"\n", 0, max(end, 0)) + 1 : max(end, 0)]
-    return float(json.loads(line)["t_s"]) if line else 0.0
+        while end > 0:
+            begin = content.rfind(b"\n", 0, end)
+            if event := _sound_event(content[begin + 1 : end]):
+                return float(event["t_s"])
+            end = begin
+    return 0.0
 
 
 def read_evaluations(folder: Path) -> list[Event]:
     """What the evaluator of the run in `folder` has written so far, as `evaluation` events."""
     path = folder / EVALUATIONS
     lines = tape_parts.read_lines(path) if path.is_file() else ()
-    rows = (_parse(line, path, number) for number, line in enumerate(lines, start=1))
-    return [{"t_s": 0.0, "metrics": {}, **row, "event": "evaluation"} for row in rows]
+    return [row for row in map(parse_evaluation, lines) if row]
+
+
+def parse_evaluation(line: bytes) -> Event | None:
+    """Return a line of `evaluations.jsonl` as an event, or None if it is damaged."""
+    row = tape_parts.parse_row(line)
+    if row is None or not {"file", "loss"} <= row.keys():
+        return None
+    return {"t_s": 0.0, "metrics": {}, **row, "event": "evaluation"}
 
 
 def occasion_of(evaluation: Event) -> tuple[str, bool, bool]:
@@ -372,17 +387,16 @@ def read_events(folder: Path) -> Iterator[Event]:
         yield from read_evaluations(folder)
 
 
-def _parse(line: bytes, path: str | os.PathLike[str], number: int) -> Any:
-    try:
-        return msgspec.json.decode(line)
-    except (msgspec.DecodeError, ValueError):
-        pass  # the slower parser also takes NaN, and the escapes of a name that is not UTF-8
-    try:
-        return json.loads(line)
-    except ValueError as error:
-        raise TapeError(f"{path}, line {number} is not JSON: {error}") from error
+def _sound_event(line: bytes) -> dict[str, Any] | None:
+    """Return None for a row that fails its checksum or, having none, lacks one of its fields."""
+    row = tape_parts.parse_row(line)
+    if row is None or not isinstance(kind := row.get("event"), str):
+        return None
+    is_newer = kind == "run" and row.get("schema", 0) > SCHEMA  # so its fields are unknown
+    return row if is_newer or _REQUIRED.get(kind, {"t_s"}) <= row.keys() else None
 
 
+_REQUIRED = {event: {"t_s", *names} for event, names in FIELDS.items()}
 _HANDLERS = {event: sys.intern(f"on_{event}") for event in FIELDS}  # faster to look up
 
 

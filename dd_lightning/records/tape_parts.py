@@ -13,17 +13,22 @@ from __future__ import annotations
 
 import gzip
 import json
+import logging
 import os
 import re
-import shutil
+import sys
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO, Any, NamedTuple
 
+import msgspec
+
+from dd_lightning.checksums import sealed, unsealed
 from dd_lightning.errors import SettingError
-from dd_lightning.files import sync_folder, write_atomically
+from dd_lightning.files import copy_atomically, sync_folder, write_atomically
 
+log = logging.getLogger(__name__)
 SINCE_SCHEMA = 5  # a header says at least this, so that older releases refuse the tape
 PART_NAME = r"\d{15}-[0-9a-f]{8}\.jsonl\.gz"
 _HEADER = re.compile(rb'\{"event":"run","offset":(\d+),')
@@ -44,20 +49,40 @@ class Header(NamedTuple):
         return offset - self.offset + self.length
 
 
+def parse_row(line: bytes) -> dict[str, Any] | None:
+    """Return the JSON object in a line, or None if it is none or fails its checksum."""
+    try:
+        text = unsealed(line.rstrip())
+        try:
+            row = msgspec.json.decode(text)
+        except (msgspec.DecodeError, ValueError):
+            row = json.loads(text)  # it also takes NaN, and the escapes of a name that is not UTF-8
+    except ValueError:
+        return None
+    return row if isinstance(row, dict) else None
+
+
 def read_header(file: IO[bytes]) -> Header:
     """Read the header of an open `tape.jsonl`."""
     file.seek(0)
     line = file.readline()
-    found = _HEADER.match(line) if line.endswith(b"\n") else None
+    if not line.endswith(b"\n"):
+        return Header(0, 0)
+    if parse_row(line) is None and (parts := list_parts(Path(file.name), sys.maxsize)):
+        begin, last = parts.popitem()  # the header is damaged, and the parts end where it said
+        with open(last, "rb") as part:
+            part.seek(-4, os.SEEK_END)  # gzip ends with the size of its content
+            return Header(begin + int.from_bytes(part.read(), "little"), len(line))
+    found = _HEADER.match(line)
     return Header(int(found[1]), len(line)) if found else Header(0, 0)
 
 
 def make_header(first_line: bytes, offset: int) -> bytes:
     """Return the header for `offset`, given the tape's `run` row or an earlier header."""
-    row = json.loads(first_line)
+    row = parse_row(first_line) or {}
     own = {"event": "run", "offset": offset, "schema": max(SINCE_SCHEMA, row.get("schema", 0))}
     # The first `own` puts its keys in front, where `_HEADER` looks, and the second sets the values.
-    return json.dumps(own | row | own, separators=(",", ":")).encode() + b"\n"
+    return sealed(json.dumps(own | row | own, separators=(",", ":")).encode()) + b"\n"
 
 
 def uncompressed(tape: Path) -> range:
@@ -116,8 +141,10 @@ def remove_uncommitted(tape: Path) -> None:
 def read_lines(tape: Path, offset: int = 0) -> Iterator[bytes]:
     """Yield the whole lines from an offset on. The tape may be written and compressed meanwhile.
 
+    A damaged part counts as one blank line of its length, which no reader takes for a row.
+
     Raises:
-        TapeError: a part that is needed is missing or damaged.
+        TapeError: a part that is needed is missing.
     """
     with open(tape, "rb") as file:
         header = read_header(file)
@@ -141,21 +168,22 @@ def _read_parts(tape: Path, offset: int, end: int) -> Iterator[bytes]:
             )
         try:
             lines = gzip.decompress(path.read_bytes())  # whole, so that its checksum comes first
-        except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-            raise TapeError(f"{path} is damaged ({error}). Put back a copy of it.") from error
+        except (gzip.BadGzipFile, EOFError, zlib.error):
+            lines = b""
+        if not lines:
+            log.warning("%s is damaged, so its rows of the event log are left out", path)
+            following = min((start for start in parts if start > begin), default=end)
+            lines = b"\n".rjust(following - begin)
         yield from lines[max(0, offset - begin) :].splitlines(keepends=True)
         begin += len(lines)
 
 
 def copy_tape(tape: Path, target: Path) -> None:
     """Copy a tape that may be in use. Its parts become hard links where that is possible."""
-    shutil.copy(tape, target)
+    copy_atomically(tape, target)
     for path in list_parts(tape, uncompressed(target).start).values():
         parts_folder(target).mkdir(exist_ok=True)
-        try:
-            os.link(path, parts_folder(target) / path.name)
-        except OSError:
-            shutil.copy(path, parts_folder(target))
+        copy_atomically(path, parts_folder(target) / path.name, link=True)
 
 
 def move_tape(tape: Path, target: Path) -> None:

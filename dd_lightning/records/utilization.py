@@ -15,7 +15,7 @@ def write_mfu(folder: Path, mfu: float) -> None:
     """Store the newest MFU. A failed write is only logged, so that it cannot end the run."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        write_atomically(folder / MFU, f"{mfu}\n")
+        write_atomically(folder / MFU, f"{mfu}\n", fsync=False)
     except OSError as error:
         log.warning("the MFU does not reach the run's loggers: %s", error)
 

@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
-import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.files import replacing
+from dd_lightning.files import copy_atomically
 from dd_lightning.records import read_evaluations
 from dd_lightning.records.tape import finite
+from dd_lightning.syncer.folder import list_checkpoints
 from dd_lightning.syncer.history import part_names
 from dd_lightning.syncer.parts import syncer_folders
 from dd_lightning.syncer.shards.older_runs import is_older
@@ -45,7 +44,7 @@ def kept_if_best(run: Path, files: Sequence[Path]) -> Iterator[None]:
         names = (row["file"] for row in _ranked(run))
         best = next((name for name in names if _held_parts(run, name)), None)
         for folder in syncer_folders(run):
-            for file in (folder / BEST).glob("*"):
+            for file in list_checkpoints(folder / BEST):
                 if file.name != best:
                     file.unlink(missing_ok=True)
 
@@ -92,8 +91,4 @@ def _hold(file: Path, target: Path) -> None:
     if target.exists():
         return
     target.parent.mkdir(exist_ok=True)
-    try:
-        os.link(file, target)
-    except OSError:  # a mounted bucket has no hard links
-        with file.open("rb") as source, replacing(target) as copy:
-            shutil.copyfileobj(source, copy)
+    copy_atomically(file, target, link=True)

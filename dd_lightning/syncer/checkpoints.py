@@ -36,13 +36,12 @@ from torch import Tensor, UntypedStorage
 from torch.utils import serialization
 
 from dd_lightning.algorithm import refuse
+from dd_lightning.checksums import read_json, sealed
 from dd_lightning.crash_points import reach
-from dd_lightning.errors import SettingError
-from dd_lightning.files import PARTIAL, replacing, write_atomically
+from dd_lightning.files import PARTIAL, copy_atomically, replacing, write_atomically
 from dd_lightning.protocol import CutDone, WriteCheckpoint
 from dd_lightning.syncer.folder import (
     Disk,
-    link_checkpoint,
     list_checkpoints,
     newest_checkpoint,
     number_of,
@@ -56,6 +55,7 @@ LAST_CUT = "last_cut"  # number of the last one that was asked for
 FREE_BYTES = 1 << 28  # so much of a checkpoint may be in memory twice, however small a fragment is
 MOST_TWICE = 2  # fragments of a larger model, with their optimizer's state
 _SETTING = threading.Lock()  # one of torch's, for the whole process
+_UNFINISHED = re.compile(r"step-\d+-\d+\.ckpt\..*")
 _CUT = re.compile(r"c(\d+)\.(?:ckpt|json)")
 
 
@@ -315,14 +315,18 @@ def remove_unfinished(folder: Path) -> int:
     """Delete what earlier starts of the syncer left half written: checkpoints, and the files of
     cuts that came to nothing. Returns the number of the last cut, or 0."""
     for path in folder.glob(f"step-*{PARTIAL}"):
-        path.unlink()
+        if _UNFINISHED.fullmatch(path.name):  # and so not of an export beside it
+            path.unlink()
     last_cut = folder / LAST_CUT
-    last = int(last_cut.read_text() or 0) if last_cut.exists() else 0
+    text = last_cut.read_bytes() if last_cut.exists() else b""
+    last = int(text) if text.isdigit() else 0  # else the cuts' own files tell it
     for path in (folder / CUTS).glob("*"):
-        found = _CUT.fullmatch(path.name)
-        if found is not None:
-            last = max(last, int(found[1]))
-        if path.name.endswith(PARTIAL) or not path.with_suffix(".json").exists():
+        is_partial = path.name.endswith(PARTIAL)
+        found = (_CUT.match if is_partial else _CUT.fullmatch)(path.name)
+        if found is None:
+            continue
+        last = max(last, int(found[1]))
+        if is_partial or not path.with_suffix(".json").exists():
             path.unlink()
     return last
 
@@ -340,12 +344,8 @@ def read_manifest(folder: Path, cut: str) -> dict[str, Any]:
         ValueError: there is no such cut.
     """
     path = folder / CUTS / f"{cut}.json"
-    try:
-        manifest = json.loads(path.read_text()) if path.is_file() else {}
-    except ValueError as error:
-        raise SettingError(
-            f"{path} is damaged ({error}); choose another distributed checkpoint."
-        ) from error
+    fix = "Choose another distributed checkpoint."
+    manifest: dict[str, Any] = read_json(path, dict, fix) if path.is_file() else {}
     if not manifest.get("complete") or not (folder / cut_file(cut)).is_file():
         there = ", ".join(complete_cuts(folder)) or "none is there"
         fix = "`dd-lightning checkpoint RUN` takes one of a running run."
@@ -371,7 +371,7 @@ def read_cut(folder: Path, cut: str) -> SyncerCheckpoint:
 def adopt(folder: Path, restored: SyncerCheckpoint, epoch: int) -> None:
     """From now on `--resume` goes on from the cut, not from what was there after it."""
     target = folder / f"step-{epoch}-{restored.state['core']['merges']}.ckpt"
-    link_checkpoint(restored.path, target)
+    copy_atomically(restored.path, target, link=True)
 
 
 def write_manifest(folder: Path, done: CutDone) -> dict[str, Any]:
@@ -381,7 +381,7 @@ def write_manifest(folder: Path, done: CutDone) -> dict[str, Any]:
     files = [own, *(row["file"] for _, row in sorted(learners.items()))]
     manifest = done.manifest | {"files": files, "complete": True}
     path = folder / CUTS / f"{done.cut}.json"
-    write_atomically(path, json.dumps(manifest, indent=1))
+    write_atomically(path, sealed(json.dumps(manifest, indent=1).encode()))
     return manifest
 
 

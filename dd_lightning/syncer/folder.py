@@ -14,9 +14,10 @@ from typing import IO, Any
 
 import msgspec
 
+from dd_lightning.checksums import is_sound, read_json, write_json
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import OutageError
-from dd_lightning.files import PARTIAL, replacing, sync_folder, write_atomically
+from dd_lightning.files import naming_errors, replacing
 from dd_lightning.host.locks import try_lock
 
 STARTED, LOCK, EPOCH = "started", "lock", "epoch"
@@ -53,13 +54,14 @@ class Started(msgspec.Struct, frozen=True):
 
     def write(self, folder: Path) -> None:
         """Raises OSError: a run that cannot write this does not begin."""
-        write_atomically(folder / STARTED, msgspec.json.encode(self))
+        write_json(folder / STARTED, self)
 
 
 def read_started(folder: Path) -> Started | None:
     """None: no start of the run came so far."""
     path = folder / STARTED
-    return msgspec.json.decode(path.read_bytes(), type=Started) if path.exists() else None
+    fix = "Delete it, unless the run has gone on elsewhere; a resume then takes its checkpoints."
+    return read_json(path, Started, fix) if path.exists() else None
 
 
 def list_checkpoints(folder: Path) -> list[Path]:
@@ -74,16 +76,8 @@ def newest_checkpoint(folder: Path, verify: bool = False) -> Path | None:
     Args:
         verify: check the checksum of every byte too, as a restart does; reads the whole file.
     """
-    return next((path for path in list_checkpoints(folder) if is_whole(path, verify)), None)
-
-
-def is_whole(file: Path, verify: bool = False) -> bool:
-    """Return whether a checkpoint's file is there and not torn; see `newest_checkpoint`."""
-    try:
-        with zipfile.ZipFile(file) as archive:
-            return not verify or archive.testzip() is None
-    except (zipfile.BadZipFile, FileNotFoundError):
-        return False
+    is_whole = is_sound if verify else zipfile.is_zipfile
+    return next(filter(is_whole, list_checkpoints(folder)), None)
 
 
 def number_of(path: Path) -> tuple[int, int]:
@@ -91,17 +85,6 @@ def number_of(path: Path) -> tuple[int, int]:
     match = _NAME.fullmatch(path.name)
     assert match is not None  # `list_checkpoints` returns no others
     return int(match[1]), int(match[2])
-
-
-def link_checkpoint(source: Path, target: Path) -> None:
-    """Give a checkpoint a second name, in one rename. Raises OSError."""
-    partial = target.with_name(target.name + PARTIAL)
-    try:
-        os.link(source, partial)
-    except OSError:  # a file system without hard links
-        shutil.copyfile(source, partial)
-    os.replace(partial, target)
-    sync_folder(target.parent)
 
 
 class Disk:
@@ -138,9 +121,11 @@ class RunLock:
     """
 
     def __init__(self, folder: Path, claim: bool = True) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
         self._epoch_file = folder / EPOCH
-        self._file: IO[str] = open(folder / LOCK, "a+")  # noqa: SIM115 (held for the run)
+        with naming_errors(folder):
+            folder.mkdir(parents=True, exist_ok=True)
+            # The file stays open for as long as the run lasts.
+            self._file: IO[str] = open(folder / LOCK, "a+", errors="replace")  # noqa: SIM115
         if not try_lock(self._file):
             self._file.seek(0)
             holder = self._file.read().strip()
@@ -155,9 +140,9 @@ class RunLock:
 
     def claim(self, epoch: int) -> None:
         """Begin that epoch. Raises OSError."""
-        self._file.truncate(0)
-        self._file.write(f"{os.getpid()}\n")
-        self._file.flush()
+        with naming_errors(Path(self._file.name)):
+            self._file.truncate(0)
+            os.write(self._file.fileno(), b"%d\n" % os.getpid())
         reach("lock.taken")
         self.epoch = epoch
 
@@ -172,7 +157,7 @@ class RunLock:
         """Raise RuntimeError when a later syncer has started on this run, OSError while its folder
         is gone."""
         found = self._read()
-        if found != self.epoch:
+        if found not in (0, self.epoch):
             raise RuntimeError(
                 f"epoch {found} of this run has started; this is epoch {self.epoch}, which may not "
                 "write any more"
@@ -183,4 +168,6 @@ class RunLock:
         self._file.close()
 
     def _read(self) -> int:
-        return int(self._epoch_file.read_text())
+        """Return 0 if the file is damaged, since `started` and the checkpoints know the epoch."""
+        text = self._epoch_file.read_bytes().strip()
+        return int(text) if text.isdigit() else 0

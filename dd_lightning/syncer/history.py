@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from dd_lightning.checksums import is_sound
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.saving.saved_steps import flaws, step_of
 from dd_lightning.syncer.folder import list_checkpoints, number_of
@@ -52,6 +53,8 @@ def read_core(checkpoint: Path) -> dict[str, Any]:
     from dd_lightning.theta import STATE_KEY
 
     try:
+        if checkpoint.exists() and not is_sound(checkpoint, with_tensors=False):
+            raise ValueError("a checksum does not match")
         found = torch.load(checkpoint, map_location="cpu", weights_only=True, mmap=True)
         return dict(found[STATE_KEY]["core"])
     except OSError:
@@ -98,6 +101,18 @@ def part_names(checkpoint: Path) -> tuple[str, ...]:
 @functools.lru_cache(maxsize=4096)
 def _part_names(checkpoint: Path, _identity: tuple[int, ...]) -> tuple[str, ...]:
     return tuple(read_core(checkpoint).get("parts", ()))
+
+
+def with_parts(checkpoint: Path) -> list[Path]:
+    """Return a checkpoint's file, followed by those of the parts that it names."""
+    from dd_lightning.theta import part_files  # it imports torch
+
+    return [checkpoint, *part_files(checkpoint, part_names(checkpoint))]
+
+
+def is_sound_with_parts(checkpoint: Path) -> bool:
+    """Return whether a checkpoint and all its parts are there and match their checksums."""
+    return all(map(is_sound, with_parts(checkpoint)))
 
 
 def newest_at(history: Sequence[CheckpointInfo], step: int) -> CheckpointInfo | None:

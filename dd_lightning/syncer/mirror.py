@@ -29,17 +29,25 @@ import torch
 import xxhash
 
 from dd_lightning.algorithm import refuse
+from dd_lightning.checksums import is_sound, read_json, sealed, unsealed, write_json
 from dd_lightning.errors import REPLACED, some_names
-from dd_lightning.files import replacing
+from dd_lightning.files import is_url, replacing
 from dd_lightning.records import EVALUATIONS, TAPE, tape_parts
 from dd_lightning.records.running_summary import STATE
 from dd_lightning.syncer.checkpoints import LAST_CUT, complete_cuts, cut_file
-from dd_lightning.syncer.folder import Started, list_checkpoints, number_of
-from dd_lightning.syncer.history import UNDONE, CheckpointInfo, read_core, read_history, thinned
-from dd_lightning.syncer.mirror_claims import Contents, Copy, lacking, note_successor
+from dd_lightning.syncer.folder import Started, list_checkpoints, number_of, read_started
+from dd_lightning.syncer.history import (
+    UNDONE,
+    CheckpointInfo,
+    is_sound_with_parts,
+    read_core,
+    read_history,
+    thinned,
+    with_parts,
+)
+from dd_lightning.syncer.mirror_claims import Contents, Copy, is_superseded, lacking, note_successor
 from dd_lightning.syncer.mirror_seal import code_in, seal
 from dd_lightning.syncer.mirror_store import Store, blocks_of
-from dd_lightning.syncer.parts import with_parts
 from dd_lightning.theta import PART_NAME, PARTS, STATE_KEY
 
 log = logging.getLogger(__name__)
@@ -50,6 +58,8 @@ STARTS = "starts"
 TAPE_PART_BYTES = 2 << 20  # of `tape.jsonl`: only its last part changes, and is uploaded again
 COMPRESSED = f"{tape_parts.parts_folder(Path(TAPE))}/"  # how the paths of its older rows begin
 LEAST_COPIES = 2
+LOOK_S = 60.0  # for the mirror's answer, where nothing can go on without it
+LAST_MIRROR = "mirror.json"  # in `syncer/`: where the folder was last copied to
 TAKE_IT = "To go on from the mirror, end the syncer with SIGTERM and resume it"
 # a store is not trusted with where its files go
 _PATH = re.compile(
@@ -124,7 +134,8 @@ class Mirror:
 
     def __init__(self, url: str, below: str = "") -> None:
         self._store = Store(url, below)
-        self._whole_url = url
+        self._whole_url = url if is_url(url) else os.path.abspath(os.path.expanduser(url))
+        self._below = below
         self.url = self._store.url
         self.trusted: set[str] = set()
         self.accepted = ""
@@ -182,6 +193,8 @@ class Mirror:
         with self._lock, self._errors():
             copies = self._claim(started, run_dir / "syncer")
             local = read_history(run_dir / "syncer")
+            while local and not is_sound_with_parts(run_dir / "syncer" / local[0].file):
+                del local[0]  # it must not take the place of a sound copy
             keep = max(LEAST_COPIES, keep)
             if not local:
                 return ""
@@ -199,17 +212,25 @@ class Mirror:
             history = tuple(thinned(whole, keep, older))
             kept = {f"syncer/{info.file}" for info in (local[0], *history)}
             files = {path: files[path] for path in files if path in kept or "/step-" not in path}
-            sealed = seal(run_dir) or "".join(earlier.sealed for earlier in before[:1])
+            secrets = seal(run_dir) or "".join(earlier.sealed for earlier in before[:1])
             path = f"syncer/{local[0].file}"
             rollbacks = core.get("rollbacks", 0)
-            copy = Copy(started.run_id, path, core["config"], files, history, sealed, rollbacks)
+            copy = Copy(started.run_id, path, core["config"], files, history, secrets, rollbacks)
             self._claim(started, run_dir / "syncer")  # another may have begun during the upload
             self._number += 1
             name = f"{started.began_ms:015d}-{self._number:09d}.json"
-            self._store.write(COPIES, name, [msgspec.json.encode(copy)])
+            self._store.write(COPIES, name, [sealed(msgspec.json.encode(copy))])
+            if self._number == 1:
+                self._note_place(run_dir / "syncer")
             self.accepted = path
             self._remove_old({name: copy, **copies}, keep)
             return local[0].file
+
+    def _note_place(self, folder: Path) -> None:
+        """Let `last_mirror` find this mirror. A full disk must not keep a copy from counting."""
+        with contextlib.suppress(OSError):
+            place = {"url": self._whole_url, "below": self._below}
+            write_json(folder / LAST_MIRROR, place, private=True)  # the URL may hold a login
 
     def _claim(self, started: Started, folder: Path) -> dict[str, Copy]:
         """Make this start the mirror's only writer; returns the copies that are there.
@@ -220,7 +241,7 @@ class Mirror:
         name = f"{started.began_ms:015d}-{xxhash.xxh3_64_hexdigest(started.run_id.encode())}.json"
         starts = self._own_starts(started, folder)
         if name not in starts:
-            self._store.write(STARTS, name, [msgspec.json.encode(started)])
+            self._store.write(STARTS, name, [sealed(msgspec.json.encode(started))])
             try:
                 starts = self._own_starts(started, folder)
             except (MirrorError, Replaced):
@@ -370,6 +391,26 @@ class Mirror:
                 except (MirrorError, _Damaged) as error:
                     log.warning("%s is not fetched, which a replay needs: %s", path, error)
 
+    def restore(self, checkpoint: Path) -> None:
+        """Download a checkpoint of the run's `syncer/` folder again, with its parts.
+
+        Raises:
+            MirrorError: the store does not answer, or the folder cannot be written.
+            ValueError: the mirror has no sound copy of it.
+        """
+        folder = checkpoint.parent
+        path = f"syncer/{checkpoint.name}"
+        contents = within(LOOK_S, self.contents)
+        started = read_started(folder)
+        if (started and started.run_id != contents.run_id) or is_superseded(folder, contents):
+            raise _Damaged(f"{self.url} holds another history than this folder")
+        copy = next((copy for copy in contents.copies if path in copy.files), None)
+        if copy is None or folder.name != "syncer":
+            raise _Damaged(f"{self.url} lacks it")
+        self.trusted |= code_in([started and started.settings])
+        with self._errors():
+            self._fetch_file(copy, path, folder.parent)
+
     def fetch_cut(self, copy: Copy, cut: str, run_dir: Path) -> None:
         """Download the syncer's part of a cut. Raises the same errors as `fetch`."""
         record = f"syncer/{cut_file(cut)}"
@@ -392,6 +433,8 @@ class Mirror:
             self._store.download(FILES, part, file.name)
             with open(file.name, "rb") as fetched:
                 self._check(part, blocks_of(fetched, 0, os.path.getsize(file.name)))
+            if path.endswith(".ckpt") and not is_sound(file.name):
+                raise _Damaged(f"{path} in {self.url} was damaged before it was uploaded")
             if path.endswith(".ckpt") and (names := _code_of(Path(file.name)) - self.trusted):
                 raise _Damaged(f"{path} in {self.url} names other code: {some_names(names)}")
 
@@ -455,9 +498,9 @@ class Mirror:
         """Read a folder's records by name, newest first, skipping half-written and removed ones."""
         found = {}
         for name in sorted(self._list(folder), reverse=True):
-            with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
+            with contextlib.suppress(FileNotFoundError, msgspec.DecodeError, ValueError):
                 found[name] = (known or {}).get(name) or msgspec.json.decode(
-                    self._store.read(folder, name), type=kind
+                    unsealed(self._store.read(folder, name)), type=kind
                 )
         return found
 
@@ -465,6 +508,13 @@ class Mirror:
         found = self._read_all(COPIES, Copy, self._copies)
         self._copies = {name: copy for name, copy in found.items() if _is_sound(copy)}
         return dict(self._copies)
+
+
+def last_mirror(folder: Path) -> Mirror | None:
+    """Return the mirror to which a `syncer/` folder was last copied, if any. Raises ValueError."""
+    if not (folder / LAST_MIRROR).exists():
+        return None
+    return Mirror(**read_json(folder / LAST_MIRROR, dict, "A resume writes it again."))
 
 
 def set_tape_aside(run_dir: Path) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from dd_lightning.checksums import read_json
 from dd_lightning.files import write_atomically
 from dd_lightning.syncer.folder import Started, read_started
 from dd_lightning.syncer.history import UNDONE, CheckpointInfo, read_core, read_history
@@ -59,7 +60,8 @@ def is_superseded(folder: Path, mirrored: Contents) -> bool:
     if latest is not None and latest.run_id == own.run_id and not own.knows(latest.began_ms):
         note_successor(folder, latest.began_ms)
         return True
-    return note.exists() and not own.knows(int(note.read_text()))
+    fix = "It says that the run has gone on elsewhere. To resume here all the same, delete it."
+    return note.exists() and not own.knows(read_json(note, int, fix))
 
 
 def note_successor(folder: Path, began_ms: int) -> None:

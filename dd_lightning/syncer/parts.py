@@ -1,21 +1,38 @@
-"""Finds the checkpoint of a run that is whole. With several syncers it has a part of each.
+"""Finds the newest checkpoint of a run that is sound, in its folder or else in its mirror.
 
-The first syncer's folder has all of them (`shards/gathering.py`).
+With several syncers, a checkpoint has a part of each. The first syncer's folder has all of them
+(`shards/gathering.py`).
 """
 
 from __future__ import annotations
 
+import functools
+import logging
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from dd_lightning.checksums import DamagedFile, is_sound
 from dd_lightning.errors import SettingError
-from dd_lightning.syncer.folder import is_whole, list_checkpoints, number_of
-from dd_lightning.syncer.history import checkpoint_at, part_names, read_core
+from dd_lightning.syncer.folder import list_checkpoints, number_of
+from dd_lightning.syncer.history import (
+    checkpoint_at,
+    is_sound_with_parts,
+    newest_at,
+    read_core,
+    read_history,
+    with_parts,
+)
 from dd_lightning.syncer.shards.older_runs import count_of, is_older, older_files
 from dd_lightning.transport import each_syncer
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+    from dd_lightning.syncer.mirror import Mirror
+
+log = logging.getLogger(__name__)
+_warn_once = functools.cache(log.warning)  # the evaluator looks for a checkpoint again and again
 
 
 def syncer_folders(run: Path) -> list[Path]:
@@ -28,23 +45,82 @@ def is_trained(folder: Path) -> bool:
     return any(number_of(file)[1] for file in list_checkpoints(folder))
 
 
-def with_parts(checkpoint: Path) -> list[Path]:
-    """Return a checkpoint's file, followed by those of the parts that it names."""
-    from dd_lightning.theta import part_files  # it imports torch
+def newest_whole(
+    folder: Path,
+    at_most: int | None = None,
+    mirror: Mirror | None = None,
+    say: Callable[[str], object] = _warn_once,
+) -> Path | None:
+    """Return the newest sound checkpoint of a `syncer/` folder, or None.
 
-    return [checkpoint, *part_files(checkpoint, part_names(checkpoint))]
+    A damaged one is fetched again from the mirror, or else passed over.
 
-
-def newest_whole(folder: Path, verify: bool = False) -> Path | None:
-    """Return the newest checkpoint of which no file is torn or missing; see `newest_checkpoint`."""
-    for checkpoint in list_checkpoints(folder):
-        if all(is_whole(file, verify) for file in with_parts(checkpoint)):
-            return checkpoint
+    Args:
+        at_most: only checkpoints at or before this step count.
+        mirror: the run's mirror, if it is not the one to which the folder was last copied.
+        say: is told of each damaged checkpoint, and what became of it.
+    """
+    passed_over: set[str] = set()
+    while (file := _next_candidate(folder, at_most, passed_over)) is not None:
+        if is_sound_with_parts(file):
+            return file
+        if file.exists():  # else a live syncer has thinned it out meanwhile
+            fate = _fetch_again(file, mirror)
+            say(f"the checkpoint {file.stem} in {folder} is damaged, {fate}")
+        if not is_sound_with_parts(file):
+            passed_over.add(file.name)
     return None
 
 
+def _next_candidate(folder: Path, at_most: int | None, passed_over: set[str]) -> Path | None:
+    files = [file for file in list_checkpoints(folder) if file.name not in passed_over]
+    if at_most is not None:
+        history = [info for info in read_history(folder) if info.file not in passed_over]
+        wanted = newest_at(history, at_most)
+        others = {info.file for info in history if info != wanted}
+        files = [file for file in files if file.name not in others]  # any unreadable one may fit
+    return files[0] if files else None
+
+
+def _fetch_again(checkpoint: Path, mirror: Mirror | None) -> str:
+    """Replace a damaged checkpoint by the mirror's copy. Return the end of a sentence about it."""
+    from dd_lightning.syncer.mirror import last_mirror  # it imports Lightning
+
+    try:
+        mirror = mirror or last_mirror(checkpoint.parent)
+        if mirror is None:
+            return "so it is passed over"
+        mirror.restore(checkpoint)
+    except (ValueError, OSError) as error:
+        return f"so it is passed over; the mirror's copy cannot be had: {error}"
+    return f"so its copy is taken from the mirror {mirror.url}"
+
+
+def sound_checkpoint(folder: Path, at_most: int | None = None) -> Path:
+    """Return what `newest_whole` finds. Raises SettingError if that is none, or the first weights
+    only because all later checkpoints are damaged."""
+    said: list[str] = []
+    found = newest_whole(folder, at_most, say=said.append)
+    if said and (found is None or (at_most is None and not number_of(found)[1])):
+        files = (file for checkpoint in list_checkpoints(folder) for file in with_parts(checkpoint))
+        if damaged := next((file for file in files if not is_sound(file)), None):
+            fix = "The run has no sound checkpoint with training in it, so put back a copy."
+            raise DamagedFile(damaged, fix)
+    for sentence in said:
+        _warn_once(sentence)
+    if found is None and at_most is not None:
+        return checkpoint_at(folder, at_most)  # which names the steps that there are
+    if found is None:
+        raise SettingError(
+            f"{str(folder.parent)!r} has no checkpoint of a syncer; allowed: a run's folder "
+            "(--run-dir of `dd-lightning syncer`) after its first checkpoint, or "
+            "RUN/syncer/step-*.ckpt itself."
+        )
+    return found
+
+
 def common_files(run: Path, at_most: int | None = None) -> list[Path]:
-    """Return what `put_together` needs of the run's newest checkpoint. Raises SettingError.
+    """Return what `put_together` needs of the run's newest sound checkpoint. Raises SettingError.
 
     That is the first syncer's file, or one of each syncer if it is from before release 0.9.0.
 
@@ -52,13 +128,7 @@ def common_files(run: Path, at_most: int | None = None) -> list[Path]:
         at_most: only checkpoints at or before this step count.
     """
     folder = syncer_folders(run)[0]
-    first = newest_whole(folder) if at_most is None else checkpoint_at(folder, at_most)
-    if first is None:
-        raise SettingError(
-            f"{str(folder.parent)!r} has no checkpoint of a syncer; allowed: a run's folder "
-            "(--run-dir of `dd-lightning syncer`) after its first checkpoint, or "
-            "RUN/syncer/step-*.ckpt itself."
-        )
+    first = sound_checkpoint(folder, at_most)
     return older_files(folder, count_of(read_core(first)), at_most) if is_older(first) else [first]
 
 

@@ -6,7 +6,6 @@ given now over the stored ones, and refuses those that a run cannot change.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -23,16 +22,15 @@ from dd_lightning.protocol.defaults import automatic
 from dd_lightning.syncer.checkpoints import read_config
 from dd_lightning.syncer.folder import (
     Started,
-    list_checkpoints,
     number_of,
     read_started,
 )
-from dd_lightning.syncer.mirror import Contents, Mirror, MirrorError, within
+from dd_lightning.syncer.mirror import LOOK_S, Contents, Mirror, MirrorError, within
 from dd_lightning.syncer.mirror_claims import is_superseded, lacking
 from dd_lightning.syncer.mirror_seal import code_in
+from dd_lightning.syncer.parts import newest_whole
 
 log = logging.getLogger(__name__)
-LOOK_S = 60.0  # for the mirror's answer, where the folder has no run
 GLANCE_S = 5.0  # where the syncer can start without it
 UNTIL_0_2 = {"checkpoint_history": 0, "mirror_every_s": 0.0}  # how runs without these behaved
 
@@ -45,6 +43,7 @@ class Past:
     config: dict[str, Any] | None = None  # of the newest checkpoint; None: there is none
     mirrored: Contents = field(default_factory=Contents)
     is_mirror_ahead: bool = False  # so the folder is filled from it
+    damage: tuple[str, ...] = ()  # sentences about the folder's damaged checkpoints
 
 
 def find_past(run_dir: Path, mirror: Mirror | None, needs_mirror: bool) -> Past:
@@ -58,7 +57,9 @@ def find_past(run_dir: Path, mirror: Mirror | None, needs_mirror: bool) -> Past:
         ValueError: the mirror holds another run than the folder, or has superseded it.
     """
     started = read_started(run_dir / "syncer")
-    checkpoint, config = _newest_readable(run_dir / "syncer")
+    damage: list[str] = []
+    checkpoint = newest_whole(run_dir / "syncer", mirror=mirror, say=damage.append)
+    config = None if checkpoint is None else read_config(checkpoint)
     mirrored = Contents()
     if mirror is not None:
         mirrored = _look_into(mirror, is_needed=needs_mirror and checkpoint is None)
@@ -72,9 +73,9 @@ def find_past(run_dir: Path, mirror: Mirror | None, needs_mirror: bool) -> Past:
         or number_of(Path(copy.checkpoint)) > number_of(checkpoint)
         or lacking(run_dir / "syncer", copy)
     ):
-        return Past(mirrored.started or started, copy.config, mirrored, is_mirror_ahead=True)
+        return Past(mirrored.started or started, copy.config, mirrored, True, tuple(damage))
     if checkpoint is not None:
-        return Past(started, config, mirrored)
+        return Past(started, config, mirrored, damage=tuple(damage))
     is_mirror_ahead = not started and bool(mirrored.started)  # neither has a checkpoint
     return Past(started or mirrored.started, None, mirrored, is_mirror_ahead)
 
@@ -105,14 +106,6 @@ def _check_same_history(
             f"the run has gone on elsewhere since it was last started in {run_dir}, {REPLACED}. "
             f"To take it over from {mirror.url}, give an empty --run-dir, and the current --allow."
         )
-
-
-def _newest_readable(folder: Path) -> tuple[Path | None, dict[str, Any] | None]:
-    """Return the newest readable checkpoint and its settings, or (None, None)."""
-    for path in list_checkpoints(folder):
-        with contextlib.suppress(ValueError, FileNotFoundError):
-            return path, read_config(path)
-    return None, None
 
 
 def still_given(past: Past) -> dict[str, Any]:

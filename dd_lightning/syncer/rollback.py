@@ -7,10 +7,8 @@ An ordinary `--resume` goes on from it, and makes every learner reload.
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
-import os
-import shutil
-import zipfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,8 +18,9 @@ import msgspec
 import torch
 import yaml
 
+from dd_lightning.checksums import DamagedFile, is_sound
 from dd_lightning.errors import SettingError
-from dd_lightning.files import replacing, write_atomically
+from dd_lightning.files import copy_atomically, replacing, write_atomically
 from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.saving.saved_steps import step_of
 from dd_lightning.records import SUMMARY, TAPE, TapeWriter, last_second
@@ -31,14 +30,12 @@ from dd_lightning.settings.masking import bare_url
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import (
     RunLock,
-    is_whole,
-    link_checkpoint,
     list_checkpoints,
     number_of,
     read_started,
 )
 from dd_lightning.syncer.history import UNDONE, checkpoint_at, read_core, read_history
-from dd_lightning.syncer.parts import with_parts
+from dd_lightning.syncer.parts import sound_checkpoint, with_parts
 from dd_lightning.syncer.shards.migration import joined, joined_core
 from dd_lightning.syncer.shards.older_runs import (
     SavedStep,
@@ -53,7 +50,6 @@ from dd_lightning.theta import FORMAT, PARTS, STATE_KEY
 from dd_lightning.transport.keys import ALLOWED_FILE, LEARNER, OPERATOR, new_keys, read_allowed
 
 log = logging.getLogger(__name__)
-DAMAGED = "{path} is damaged; go back to another checkpoint."
 BRANCHED = ("config.yaml", "syncer.yaml", STATE)  # files of a run that a branch begins with
 
 
@@ -93,7 +89,7 @@ def plan(
         progress: the step of a live run, which is further than its checkpoints.
         allows_mixed: such parts may be of different steps.
     """
-    wanted = checkpoint_at(folder, to).name if isinstance(to, int) else to
+    wanted = sound_checkpoint(folder, to).name if isinstance(to, int) else to
     names = [wanted] if isinstance(wanted, str) else wanted
     name = Path(names[0]).name
     history = read_history(folder)
@@ -104,6 +100,8 @@ def plan(
             f"--to-step is {to}, which the run has not reached; allowed: 0 to {reached}. Its "
             f"newest checkpoint is of step {history[0].step}."
         )
+    if name not in steps and _path(folder, name).is_file():
+        _verify([_path(folder, name)])
     if name not in steps or not history:
         allowed = ", ".join(f"{file} (step {step})" for file, step in steps.items()) or "none"
         raise SettingError(f"--to-checkpoint is {names[0]!r}; the run's checkpoints: {allowed}.")
@@ -114,6 +112,7 @@ def plan(
         others = [str(file) for file in files[1:]]
     elif len({Path(given).name for given in names}) > 1:
         raise SettingError(f"--to-checkpoint has {len(names)} names; allowed: one.")
+    _verify(files)
     newest = folder / history[0].file
     newest_files = nearest_files(folder, newest) if is_older(newest) else with_parts(newest)
     unfrozen = sorted(_tensor_names(newest_files) - _tensor_names(files))
@@ -150,8 +149,15 @@ def _older_files(
     return files
 
 
+def _verify(files: Sequence[Path]) -> None:
+    for file in files:
+        if not is_sound(file):
+            raise DamagedFile(file, "Go back to another checkpoint.")
+
+
 def _tensor_names(files: Sequence[Path]) -> set[str]:
-    return {name for file in files for name in _load(file)["state_dict"]}
+    readable = (file for file in files if is_sound(file, with_tensors=False))
+    return {name for file in readable for name in _load(file)["state_dict"]}
 
 
 def _whole_core(folder: Path, checkpoint: Path) -> dict[str, Any]:
@@ -206,10 +212,7 @@ def _protect(folder: Path, name: str) -> None:
     kept = folder / UNDONE / name
     kept.parent.mkdir(exist_ok=True)
     if not kept.exists():
-        try:
-            os.link(folder / name, kept)
-        except OSError:  # a file system without hard links
-            shutil.copyfile(folder / name, kept)
+        copy_atomically(folder / name, kept, link=True)
 
 
 def roll_back(run_dir: Path, to: Plan | str, number: int) -> dict[str, Any]:
@@ -236,7 +239,6 @@ def roll_back(run_dir: Path, to: Plan | str, number: int) -> dict[str, Any]:
             path.replace(folder / UNDONE / path.name)
         if (folder / name).exists():
             (folder / UNDONE / name).unlink(missing_ok=True)
-        (run_dir / SUMMARY).unlink(missing_ok=True)  # the run has not ended any more
         return row
     finally:
         lock.release()
@@ -247,7 +249,7 @@ def branch(run_dir: Path, to: Plan, number: int, into: Path, run_id: str) -> Non
     (into / "syncer" / UNDONE).mkdir(parents=True)
     for file in BRANCHED:
         if (run_dir / file).exists():
-            shutil.copy(run_dir / file, into / file)  # with its mode: config.yaml is private
+            copy_atomically(run_dir / file, into / file)  # with its mode: config.yaml is private
     if (run_dir / TAPE).exists():
         copy_tape(run_dir / TAPE, into / TAPE)
     if started := read_started(run_dir / "syncer"):
@@ -293,7 +295,6 @@ def _write(
     """Write the checkpoint that the run in `into` goes on from, then the rows of its tape."""
     source = _path(folder, to.file)
     newest = read_history(folder)[0]
-    checksums = _tensor_checksums(source)
     row = {"from_step": newest.step, "to_step": to.step, "left": newest.file}
     checkpoint = _with_its_parts(source, to, into / "syncer")
     state = checkpoint[STATE_KEY]
@@ -305,12 +306,10 @@ def _write(
     state.pop("held", None)  # of a cut
     state |= {"format": FORMAT, "core": core, "run_id": core["run_id"], "config": core["config"]}
     new = f"step-{epoch}-{core['merges']}.ckpt"
-    with replacing(into / "syncer" / new) as file:
-        # Writing computes the tensors' checksums, so the source needs no pass of its own for them.
+    # The summary goes first, since a resume refuses a run that it calls finished.
+    forget_end = functools.partial((into / SUMMARY).unlink, missing_ok=True)
+    with replacing(into / "syncer" / new, before_rename=forget_end) as file:
         torch.save(checkpoint, file)
-        file.flush()
-        if not _tensor_checksums(Path(file.name)) <= checksums:
-            raise SettingError(DAMAGED.format(path=source))
     if (into / TAPE).exists():
         now = last_second(into / TAPE)
         with contextlib.closing(TapeWriter(into / TAPE)) as tape:
@@ -325,31 +324,14 @@ def _write(
 def _with_its_parts(source: Path, to: Plan, folder: Path) -> dict[str, Any]:
     """Return a checkpoint, once the further syncers' parts are checked and in this `syncer/`."""
     parts = [*map(Path, to.others)] or with_parts(source)[1:]
-    for part in parts:
-        if not is_whole(part, verify=True):
-            raise SettingError(DAMAGED.format(path=part))
+    _verify([source, *parts])
     if to.others:
         return joined([source, *parts], folder)
     for part in parts:
         (folder / PARTS).mkdir(exist_ok=True)
         if not (folder / PARTS / part.name).exists():
-            link_checkpoint(part, folder / PARTS / part.name)
+            copy_atomically(part, folder / PARTS / part.name, link=True)
     return _load(source)
-
-
-def _tensor_checksums(path: Path) -> set[tuple[int, int]]:
-    """Return the size and the stored CRC of each tensor, and verify the file's other records."""
-    found = set()
-    try:
-        with zipfile.ZipFile(path) as archive:
-            for record in archive.infolist():
-                if "/data/" in record.filename:
-                    found.add((record.file_size, record.CRC))
-                else:
-                    archive.read(record)
-    except zipfile.BadZipFile as error:
-        raise SettingError(DAMAGED.format(path=path)) from error
-    return found
 
 
 def _path(folder: Path, name: str) -> Path:

@@ -56,7 +56,7 @@ from dd_lightning.syncer.folder import (
     list_checkpoints,
     read_started,
 )
-from dd_lightning.syncer.history import read_history
+from dd_lightning.syncer.history import is_sound_with_parts, read_history
 from dd_lightning.syncer.mirror import Mirrored, MirrorError, Replaced, set_tape_aside, within
 from dd_lightning.syncer.mirror_claims import lacking
 from dd_lightning.syncer.module import RoundStream, SyncerModule
@@ -220,6 +220,7 @@ class SyncerRun:
         lacks_mirror = before is not None and before.is_mirrored and settings.mirror is None
         for text in (
             listening.caution,
+            *settings.past.damage,
             not_fetched,
             migrated,
             REBUILT * bool(settings.weights_from),
@@ -337,7 +338,6 @@ class SyncerRun:
             past=Past(),
             weights_from=() if has_checkpoint else settings.weights_from,
             least_epoch=run.history.learners_epoch + 1,
-            verifies=not rolls_back,  # this process has just written the checkpoint
         )
 
     def execute(self, announce: Callable[[], None] = lambda: None) -> Done:
@@ -540,10 +540,13 @@ class SyncerRun:
             return read_cut(self._folder, self._settings.cut)
         if self._settings.weights_from or not list_checkpoints(self._folder):
             return None  # the syncer ended before its first: the run starts over
-        path = newest_whole(self._folder, verify=self._settings.verifies)
+        path = next(filter(is_sound_with_parts, list_checkpoints(self._folder)), None)
         if path is None:
             allowed = "with --resume, a run with a whole checkpoint"
-            fix = "All that are there are torn; put a whole one back, or give --from-learners."
+            fix = (
+                f"All that are there are torn or damaged, as is {list_checkpoints(self._folder)[0]}"
+                "; put a whole one back, or give --from-learners."
+            )
             raise refuse("--run-dir", str(self._settings.run_dir), allowed, fix)
         return read_checkpoint(path)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dd_lightning.records import RunningSummary, RunReader, TapeError, running_summary, summarize
+from dd_lightning.records import RunningSummary, RunReader, running_summary, summarize
 from tests.fleet_tapes import fleet_tape
 
 pytestmark = pytest.mark.unit
@@ -49,7 +49,7 @@ def test_a_state_that_does_not_fit_is_not_used(tmp_path, change) -> None:
     assert RunningSummary(tmp_path).finish() == summarize(EVENTS)
 
 
-def test_a_line_that_is_no_event_is_named(tmp_path) -> None:
-    append(tmp_path, EVENTS, "rubbish\n")
-    with pytest.raises(TapeError, match=f"line {len(EVENTS) + 1} is not JSON"):
-        RunningSummary(tmp_path).finish()
+def test_a_line_that_is_no_event_is_left_out(tmp_path) -> None:
+    append(tmp_path, EVENTS[:HALF], "rubbish\n")
+    append(tmp_path, EVENTS[HALF:])
+    assert RunningSummary(tmp_path).finish() == summarize(EVENTS)

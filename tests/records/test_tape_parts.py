@@ -1,6 +1,7 @@
 """A tape reads the same whether, when and how far it was compressed."""
 
 import contextlib
+import gzip
 import itertools
 import json
 import os
@@ -58,11 +59,11 @@ def parts(path):
 def test_every_offset_leads_to_the_same_bytes(tape):
     whole = tape.path.read_bytes()
     compress(tape)
-    assert len(parts(tape.path)) == 4 and tape.path.stat().st_size < 1600
+    assert len(parts(tape.path)) == 5 and tape.path.stat().st_size < 1600
     for offset in [*range(0, len(whole), 37), *map(tape_parts.offset_of, parts(tape.path))]:
         assert b"".join(tape_parts.read_lines(tape.path, offset)) == whole[offset:]
     assert (uncompressed(tape.path).stop, last_second(tape.path)) == (len(whole), 99)
-    assert [event["t_s"] for event in read_recent(tape.path)] == list(range(90, 100))
+    assert [event["t_s"] for event in read_recent(tape.path)] == list(range(93, 100))
     # so that the release which began the tape refuses it, instead of reading only its end
     assert json.loads(tape.path.read_text().splitlines()[0])["schema"] == 5
 
@@ -132,12 +133,29 @@ def test_a_syncer_that_is_stopped_or_replaced_commits_nothing(tape):
     assert uncompressed(tape.path).start == 0
 
 
-def test_a_missing_or_damaged_part_is_named(tape):
+def test_a_flipped_bit_costs_only_its_row_even_in_the_header(tape):
     compress(tape)
-    part = parts(tape.path)[1]
+    tape.close()
+    sound, rows = tape.path.read_bytes(), list(read_tape(tape.path))
+    values = [[*event.values()][: len(rows[-1])] for event in rows[1:]]
+    header, row = sound.splitlines(keepends=True)[:2]
+    for at in range(len(header) + len(row) - 1):
+        if at == len(header) - 1:
+            continue  # a newline belongs to two rows
+        tape.path.write_bytes(sound[:at] + bytes([sound[at] ^ 1]) + sound[at + 1 :])
+        found = [event for event in read_tape(tape.path) if "damaged" not in event]
+        found = [[*event.values()][: len(rows[-1])] for event in found[1:]]
+        assert len(values) - len(found) <= (at >= len(header)), at
+        assert all(one in values for one in found), at
+
+
+def test_a_damaged_part_costs_only_its_rows_and_a_missing_one_is_named(tape):
+    compress(tape)
+    part, whole = parts(tape.path)[1], list(read_tape(tape.path))
+    lost = [json.loads(line)["t_s"] for line in gzip.decompress(part.read_bytes()).splitlines()]
     part.write_bytes(part.read_bytes()[:-9])
-    with pytest.raises(TapeError, match=f"{part.name} is damaged"):
-        seconds(tape.path)
+    found = [event for event in read_tape(tape.path) if "damaged" not in event]
+    assert found == [event for event in whole if event["t_s"] not in lost]
     part.unlink()
     with pytest.raises(TapeError, match=f"lacks the file {part.name[:15]}"):
         seconds(tape.path)

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from dd_lightning.checksums import unsealed
 from dd_lightning.syncer import Started, parse, read_started
 from dd_lightning.syncer import mirror as module
 from dd_lightning.syncer.history import read_history
@@ -309,7 +310,7 @@ def test_a_mirror_names_no_code_that_the_operator_has_not(site) -> None:
     with pytest.raises(ValueError, match=r"It names their\.Rule"):
         parse(["--run-dir", str(site.empty), "--resume", "--mirror", site.url])
     listed = max((site.store / "copies").iterdir())
-    listed.write_text(listed.read_text().replace("_target_", "name"))
+    listed.write_bytes(unsealed(listed.read_bytes()).replace(b"_target_", b"name"))
     assert site.fetch() == ["step-1-1.ckpt"]
     site.mirror.trusted = {"their.Rule"}
     site.mirror.fetch(site.mirror.contents(), site.empty)

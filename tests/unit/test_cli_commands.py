@@ -17,6 +17,7 @@ from dd_lightning.cli import COMMANDS, main
 from dd_lightning.commands import doctor
 from dd_lightning.lab.commands.shared_flags import as_settings
 from dd_lightning.protocol import Timeouts
+from dd_lightning.records import FIELDS
 
 pytestmark = pytest.mark.unit
 PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
@@ -72,18 +73,16 @@ def test_wrong_arguments_are_one_line_and_exit_code_2(arguments, said, capsys):
     assert errors.startswith(said) and errors.count("\n") == 1
 
 
+RUN = {"event": "run", "t_s": 0, "schema": 7, "seed": 0, "versions": {}}
+LAYOUT = {"event": "layout", "t_s": 0} | dict.fromkeys(FIELDS["layout"], ())
 FOREIGN = [
     ("", "the event log has no `run` row"),
     ('{"event":"run"', "the event log has no `run` row"),  # torn in its first line
-    ('{"event":"merge"}\n', "line 1 is no row of an event log: it lacks event or t_s"),
-    ("[1,2]\n", "line 1 is no row of an event log"),
-    ("\x00\n", "line 1 is not JSON"),
-    ('{"event":"merge","t_s":0}\n', "the event log has a row that lacks 'epoch'"),
-    ('{"event":"join","t_s":0}\n', "the event log has a row that lacks 'incarnation'"),
-    (
-        '{"event":"run","t_s":0,"config":{"task":{}}}\n{"event":"layout","t_s":0}\n',
-        "mode is missing",
-    ),
+    ('{"event":"merge"}\n', "line 1 is damaged"),
+    ("[1,2]\n", "line 1 is damaged"),
+    ("\x00\n", "line 1 is damaged"),
+    ('{"event":"merge","t_s":0}\n', "line 1 is damaged"),
+    (f"{json.dumps(RUN | {'config': {'task': {}}})}\n{json.dumps(LAYOUT)}\n", "mode is missing"),
 ]
 
 
@@ -99,7 +98,7 @@ def test_a_configuration_of_another_version_is_refused_too(capsys, tmp_path):
     with initialize_config_module("dd_lightning.conf", version_base="1.3"):
         config: Any = OmegaConf.to_container(compose("config", ["mode=simulate"]), resolve=True)
     del config["simulate"]["restart_s"]
-    rows = [{"event": "run", "t_s": 0, "config": config}, {"event": "layout", "t_s": 0}]
+    rows = [RUN | {"config": config}, LAYOUT]
     (tmp_path / "tape.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     assert main(["replay", str(tmp_path)]) == 2
     assert "simulate.restart_s is missing" in capsys.readouterr().err

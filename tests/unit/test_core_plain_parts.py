@@ -122,9 +122,9 @@ def test_what_a_tape_refuses_to_read(tmp_path) -> None:
     path.write_text(json.dumps({"event": "run", "t_s": 0, "schema": SCHEMA + 1}) + "\n")
     with pytest.raises(TapeError, match=f"schema {SCHEMA + 1}; this version reads up to {SCHEMA}"):
         list(read_tape(path))
-    path.write_text('{"event":"warning","t_s":0}\nnonsense\n')
-    with pytest.raises(TapeError, match="line 2 is not JSON"):
-        list(read_tape(path))
+    path.write_text('{"event":"warning","t_s":0,"text":""}\nnonsense\n')
+    with pytest.raises(TapeError, match="line 2 is damaged"):
+        list(read_tape(path, needs_all=True))
 
 
 @pytest.mark.parametrize(

@@ -73,6 +73,38 @@ def test_a_failed_job_is_played_anew_in_an_emptied_folder(launch, runs, tmp_path
     assert {one["status"] for one in summaries(tmp_path / "sweep").values()} == {"finished"}
 
 
+def test_a_job_that_is_played_anew_leaves_the_users_files_alone(launch, runs, tmp_path):
+    runs.fails_at = {1}
+    with pytest.raises(SystemExit):
+        launch("seed=1")
+    names = ("notes.txt", "figures/mine.png", "syncer/keep.ckpt", "learners/0/checkpoints/a.txt")
+    for name in names:
+        (tmp_path / "sweep/0" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "sweep/0" / name).write_text(name)
+    runs.fails_at = set()
+    launch("seed=1")
+    assert [(tmp_path / "sweep/0" / name).read_text() for name in names] == [*names]
+    assert summaries(tmp_path / "sweep")["0"]["status"] == "finished"
+
+
+def test_a_job_leaves_a_finished_one_in_a_folder_below_its_own(launch, tmp_path):
+    launch("+corpus=texts/en,texts", "hydra.sweep.subdir=${corpus}")
+    assert len(list((tmp_path / "sweep").glob("**/summary.json"))) == 2
+
+
+def test_no_job_overwrites_a_file_that_has_the_name_of_its_own(launch, runs, tmp_path, capsys):
+    for name in ("0", "mine"):
+        (tmp_path / "sweep" / name).mkdir(parents=True)
+        (tmp_path / "sweep" / name / "config.yaml").write_text("mine")
+    launch("seed=1")
+    with pytest.raises(SystemExit):
+        launch("seed=2", "hydra.sweep.subdir=mine")
+    assert "would overwrite config.yaml" in capsys.readouterr().err
+    assert [name for name, *_ in runs.played] == ["1"]
+    for name in ("0", "mine"):
+        assert (tmp_path / "sweep" / name / "config.yaml").read_text() == "mine"
+
+
 @pytest.mark.slow
 def test_one_that_was_cut_short_goes_on_where_that_is_asked_for(
     launch, runs, tmp_path, monkeypatch
@@ -174,6 +206,7 @@ def test_a_job_that_another_process_plays_is_waited_for(tmp_path, monkeypatch, c
         if operation & fcntl.LOCK_NB:
             raise BlockingIOError
 
+    take(tmp_path / "0", fingerprint({"seed": 1}), [])
     monkeypatch.setattr(fcntl, "flock", flock)
     with own_folder(tmp_path / "0", {"seed": 1}, []):
         pass
@@ -185,12 +218,13 @@ def test_processes_of_an_earlier_start_are_awaited_then_named(tmp_path, monkeypa
     left = [[7, 8], [7], []]
     monkeypatch.setattr(sweep, "leftovers", lambda folder: left.pop(0))
     (tmp_path / "tape.jsonl").touch()
-    sweep.empty_folder(tmp_path, keep=())
+    sweep.empty_folder(tmp_path)
     assert left == [] and not list(tmp_path.iterdir())
     monkeypatch.setattr(sweep, "leftovers", lambda folder: [7, 8])
     monkeypatch.setattr(sweep, "LEFTOVERS_S", 0.0)
+    (tmp_path / "tape.jsonl").touch()
     with pytest.raises(ValueError, match="whose processes 7, 8 are still running"):
-        sweep.empty_folder(tmp_path, keep=())
+        sweep.empty_folder(tmp_path)
 
 
 def test_an_objective_is_a_measure_of_the_run(tmp_path):

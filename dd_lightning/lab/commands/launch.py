@@ -26,7 +26,13 @@ from omegaconf.errors import (
     OmegaConfBaseException,
 )
 
-from dd_lightning.errors import ExitCode, OutageError, SettingError, wants_traceback
+from dd_lightning.errors import (
+    ExitCode,
+    OutageError,
+    SettingError,
+    refused_by_disk,
+    wants_traceback,
+)
 from dd_lightning.extras import missing_extra
 from dd_lightning.lab.commands.shared_flags import as_settings
 from dd_lightning.lab.hydra_files import lazy_help_allowed, mask_hydra_records, use_our_yaml_reader
@@ -63,7 +69,7 @@ from dd_lightning.lab.launch.configuration.site_ranks import values_of, with_kep
 from dd_lightning.lab.launch.configuration.site_settings import SITES, with_sites
 from dd_lightning.lab.launch.jobs.devices import take_gpu_for_job
 from dd_lightning.lab.launch.jobs.syncers import make_folders
-from dd_lightning.lab.launch.resuming.extension import refuse_unknown
+from dd_lightning.lab.launch.resuming.extension import refuse_unknown, take_changes
 from dd_lightning.lab.launch.resuming.own_code import MOST_MODULES, own_code, partly_read
 from dd_lightning.lab.launch.resuming.resumed_changes import (
     check_changed_task,
@@ -72,6 +78,7 @@ from dd_lightning.lab.launch.resuming.resumed_changes import (
     record,
 )
 from dd_lightning.lab.launch.resuming.takeover import follow_mirror, provide_key, take_over
+from dd_lightning.lab.launch.run_files import claim_folder
 from dd_lightning.lab.launch.settings import with_order
 from dd_lightning.lab.launch.view import (
     SHOWS_DETAILS,
@@ -164,6 +171,8 @@ def _job(config: DictConfig) -> Any:
             raise  # to the sweeper; here Hydra's line says which job it was
         raise PastHydra from error
     except Exception as error:
+        if HydraConfig.get().mode == RunMode.RUN and (refused := refused_by_disk(error)):
+            raise PastHydra from refused
         if (said := missing_extra(error)) is None:
             raise
         if HydraConfig.get().mode != RunMode.RUN:
@@ -256,11 +265,10 @@ def _play_job(folder: Path, values: dict[str, Any]) -> Any:
     goes_on = values["launcher"].get("resume") is not None and has_begun and has_checkpoint
     if not goes_on:
         if has_begun:
-            said = f"earlier start {status or 'cut short'}: anew in {folder}, emptied"
+            said = f"earlier start {status or 'cut short'}: anew in {folder}"
             print(said, flush=True)
         archive_aim_run(folder, _of_folder(folder, values).get("logger") or {})
-        own = HydraConfig.get()
-        sweep.empty_folder(folder, keep=(str(own.output_subdir), f"{own.job.name}.log"))
+        sweep.empty_folder(folder)
         values = values | {"launcher": values["launcher"] | {"resume": None}}
     if isinstance(mirror := values["launcher"].get("mirror"), str):
         before = _of_folder(folder, values)["launcher"].get("mirror") if goes_on else None
@@ -340,7 +348,9 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
     given, changes = values, changes_in(overrides, values)
     mirror, key = (values["launcher"].get(name) for name in ("mirror", "recovery_key"))
     if (resume := values["launcher"].get("resume")) is not None:
+        take_changes(folder)
         if mirror is not None and not sweep.holds_run(folder):
+            claim_folder(folder)
             take_over(folder, str(mirror), key, print)
         elif (
             sweep.holds_run(folder) and (stored := _of_folder(folder, values))["mode"] != "simulate"
@@ -369,6 +379,7 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
         raise SettingError(
             f"the run's folder is {str(folder)!r}, which holds a run already; allowed: {allowed}."
         )
+    claim_folder(folder)
     if settings.resume is not None and settings.experiment.mode != "simulate":
         make_folders(folder, settings.experiment.syncers)
         changed = differences(stored, settings, changes)

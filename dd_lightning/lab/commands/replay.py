@@ -95,7 +95,7 @@ def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
 
     for name in ("lightning.pytorch.utilities.rank_zero", "lightning.fabric.utilities.seed"):
         logging.getLogger(name).setLevel(logging.ERROR)
-    script = Script(read_tape(tape))
+    script = Script(read_tape(tape, needs_all=True))
     try:
         settings = check_settings(_with_folders(script.config, tape.parent / "config.yaml"))
     except KeyError as error:

@@ -22,24 +22,17 @@ from rich.text import Text
 
 from dd_lightning.commands import OneLineParser
 from dd_lightning.errors import SettingError
+from dd_lightning.host.users import writing_privately
 from dd_lightning.lab.report import JOB, StudyPlan, report_run
+from dd_lightning.lab.report.page import is_reported
 from dd_lightning.lab.report.stored_settings import name_of, only_draws, typed_value
 from dd_lightning.protocol import check_keys
-from dd_lightning.records import PAGE, SUMMARY, TAPE, runs_in
+from dd_lightning.records import PAGE, SUMMARY, runs_in
 
 if TYPE_CHECKING:
     from dd_lightning.lab.report.study_report import StudyReport
 
 FREE_TEXT = ("question", "x_label")  # settings of `study` that may hold a colon or brackets
-
-
-def _is_reported(run: Path) -> bool:
-    """Whether the page is as new as the tape, and the summary is there and whole."""
-    try:
-        json.loads((run / SUMMARY).read_text())
-        return (run / PAGE).stat().st_mtime >= (run / TAPE).stat().st_mtime
-    except (FileNotFoundError, ValueError):
-        return False
 
 
 def _changes_in(words: Sequence[str]) -> dict[str, Any]:
@@ -108,8 +101,9 @@ def main(argv: list[str]) -> int:
     summaries = {}
     for run in runs:
         page = run / PAGE
-        if len(runs) == 1 or not _is_reported(run):
-            report_run(run)
+        if len(runs) == 1 or not is_reported(run):
+            with writing_privately(run):
+                report_run(run)
         summary = json.loads((run / SUMMARY).read_text())
         summaries[str(run)] = summary
         if not arguments.json:
@@ -121,7 +115,8 @@ def main(argv: list[str]) -> int:
         from dd_lightning.lab.report import OVERRIDES, recorded_overrides, report_study  # pandas
 
         if all(recorded_overrides(run) is not None for run in runs):
-            study = report_study(arguments.folder, runs, changes)
+            with writing_privately(arguments.folder):
+                study = report_study(arguments.folder, runs, changes)
         else:
             print(
                 f"no study: not every run has {OVERRIDES}, by which to group them", file=sys.stderr

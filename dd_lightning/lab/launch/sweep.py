@@ -2,8 +2,8 @@
 
 A job of a sweep is its resolved configuration, not its number: `job.json` in a folder of the sweep
 says whose it is. So the same command with the same `hydra.sweep.dir`, also with values added, skips
-what has finished. A job that failed or was cut short is played anew in an emptied folder; with
-`launcher.resume=last` it continues from its checkpoints instead. A job that has never trained
+what has finished. A job that failed or was cut short is played anew, without its earlier files;
+with `launcher.resume=last` it continues from its checkpoints instead. A job that has never trained
 leaves its folder to its mended successor. If the user's code was edited
 after a job has finished, the job runs again in another folder.
 
@@ -38,20 +38,22 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf, read_write
 from omegaconf.errors import OmegaConfBaseException
 
+from dd_lightning.checksums import sealed
 from dd_lightning.errors import ExitCode, SettingError
-from dd_lightning.files import write_atomically
+from dd_lightning.files import naming_errors, taking_turns, write_atomically
 from dd_lightning.host.locks import lock, try_lock
 from dd_lightning.lab.launch.configuration.site_ranks import values_of
 from dd_lightning.lab.launch.configuration.site_settings import merged, with_sites
 from dd_lightning.lab.launch.forks import PR_SET_PDEATHSIG
 from dd_lightning.lab.launch.resuming.extension import is_extended, with_changes
 from dd_lightning.lab.launch.resuming.own_code import own_code
+from dd_lightning.lab.launch.run_files import check_unused, remove_empty_folders, written_files
 from dd_lightning.lab.launch.settings import LAST, check_settings
 from dd_lightning.lab.launch.starter import CONFIG, CUTS
 from dd_lightning.lab.launch.view import dashboard_lines, setting_as_typed
 from dd_lightning.lab.report import JOB
 from dd_lightning.lab.report.code_versions import edited_since
-from dd_lightning.lab.report.measures import StudyPlan, as_list, more_is_better
+from dd_lightning.lab.report.measures import StudyPlan, as_list, more_is_better, read_job
 from dd_lightning.lab.report.stored_settings import (
     changes_job,
     class_name,
@@ -64,7 +66,7 @@ from dd_lightning.lab.report.stored_settings import (
 )
 from dd_lightning.records import SUMMARY, TAPE, runs_in
 from dd_lightning.records.points import SWEPT as SWEPT_KEY
-from dd_lightning.records.summary import total_of
+from dd_lightning.records.summary import read_summary, total_of
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.history import UNDONE
@@ -73,8 +75,7 @@ from dd_lightning.version import __version__
 
 def read_status(folder: Path) -> str | None:
     """How the run in `folder` ended; None where it did not, or there is none."""
-    path = folder / SUMMARY
-    return json.loads(path.read_text()).get("status") if path.is_file() else None
+    return read_summary(folder)["status"] if (folder / SUMMARY).is_file() else None
 
 
 # -------------------------------------------------------------------------------------------------
@@ -201,7 +202,8 @@ def find_or_take(
         return max(own, key=lambda folder: read_status(folder) == "finished").name
     for candidate in itertools.count(number):
         folder = sweep / str(candidate)
-        if not (folder / TAPE).exists() and take(folder, sha256, overrides):
+        is_used = (folder / TAPE).exists() if (folder / JOB).exists() else written_files(folder)
+        if not is_used and take(folder, sha256, overrides):
             return folder.name
     raise AssertionError("numbers do not end")
 
@@ -232,17 +234,14 @@ def _tell_of_edits(folder: Path, values: Mapping[str, Any]) -> None:
 
 def take(folder: Path, sha256: str, overrides: Collection[str]) -> bool:
     """Mark a folder as this job's; False: it is another's."""
-    folder.mkdir(parents=True, exist_ok=True)
     mark = folder / JOB
     if not mark.exists():
-        written = folder / f".{JOB}.{os.getpid()}"
-        _write_mark(written, sha256, overrides)
-        try:
-            os.link(written, mark)  # whole at once, and only one can
-        except FileExistsError:
-            pass
-        finally:
-            written.unlink()
+        with naming_errors(folder):
+            folder.mkdir(parents=True, exist_ok=True)
+        with taking_turns(mark):
+            if not mark.exists():
+                check_unused(folder)
+                _write_mark(mark, sha256, overrides)
     return _owner(mark) == sha256 or _can_adopt(mark, overrides)
 
 
@@ -257,7 +256,7 @@ def take_untrained(folder: Path, sha256: str, overrides: Collection[str]) -> boo
 
 def _is_untrained(folder: Path) -> bool:
     if (folder / SUMMARY).is_file():
-        summary = json.loads((folder / SUMMARY).read_text())
+        summary = read_summary(folder)
         return summary["status"] == "failed" and not total_of(summary, "steps")
     if (folder / TAPE).exists():
         return False
@@ -267,12 +266,12 @@ def _is_untrained(folder: Path) -> bool:
 
 def _write_mark(file: Path, sha256: str, overrides: Collection[str]) -> None:
     job = {"sha256": sha256, "overrides": list(overrides), "version": __version__}
-    write_atomically(file, json.dumps(job, indent=1), private=mask(job) != job)
+    write_atomically(file, sealed(json.dumps(job, indent=1).encode()), private=mask(job) != job)
 
 
 def _owner(mark: Path) -> str:
     adopted = mark.with_name(ADOPTED)
-    return adopted.read_text() if adopted.exists() else str(json.loads(mark.read_text())["sha256"])
+    return adopted.read_text() if adopted.exists() else str(read_job(mark)["sha256"])
 
 
 def _versions(mark: Path) -> list[str]:
@@ -280,7 +279,7 @@ def _versions(mark: Path) -> list[str]:
     if not mark.exists():
         return []
     found = {file.stem.removeprefix("job-") for file in mark.parent.glob("job-*.sha256")}
-    found |= {json.loads(mark.read_text()).get("version", "0.1.0")}
+    found |= {read_job(mark).get("version", "0.1.0")}
     found |= {"0.2.0"} if mark.with_name(ADOPTED_BY_0_2).exists() else set()
     return sorted(found - {__version__}, key=lambda one: [*map(int, re.findall(r"\d+", one))])
 
@@ -301,7 +300,7 @@ def _has_overrides(mark: Path, overrides: Collection[str]) -> bool:
     def of_run(words: Iterable[str]) -> list[str]:
         return sorted(word.lstrip("+") for word in words if changes_job(name_of(word)))
 
-    return of_run(json.loads(mark.read_text())["overrides"]) == of_run(overrides)
+    return of_run(read_job(mark)["overrides"]) == of_run(overrides)
 
 
 def _adopt(folder: Path, values: Mapping[str, Any], overrides: Iterable[str]) -> None:
@@ -426,8 +425,8 @@ COMMANDS = {  # a word of the command line of each process that writes to a run'
 }
 
 
-def empty_folder(folder: Path, keep: Collection[str]) -> None:
-    """Remove what an earlier start of a job left, but for the mark and the names in `keep`.
+def empty_folder(folder: Path) -> None:
+    """Remove what an earlier start of a job has written, and leave all other files alone.
 
     What an earlier version left is moved to a folder with its number instead, and stays there.
     Processes that a killed launcher left behind still write for a moment, and are waited for.
@@ -436,7 +435,7 @@ def empty_folder(folder: Path, keep: Collection[str]) -> None:
         ValueError: some are still running after `LEFTOVERS_S`.
     """
     deadline = time.monotonic() + LEFTOVERS_S
-    while pids := leftovers(folder):
+    while written_files(folder) and (pids := leftovers(folder)):
         if time.monotonic() > deadline:
             raise SettingError(
                 f"{folder} holds a run whose processes {', '.join(map(str, pids))} are still "
@@ -444,23 +443,26 @@ def empty_folder(folder: Path, keep: Collection[str]) -> None:
             )
         time.sleep(POLL_S)
     earlier = _earlier(folder / JOB)
-    stays = (JOB, *_versions(folder / JOB), *keep, *(one.name for one in folder.glob("*.sha256")))
-    left = [path for path in folder.iterdir() if path.name not in stays]
+    # The tape goes last, so that a removal which is cut short is still known as an earlier start.
+    left = sorted(written_files(folder), key=lambda path: path == folder / TAPE)
     if earlier and not (folder / earlier).exists():
         moving = folder / f".{earlier}"  # a move that is cut short is finished the next time
         moving.mkdir(exist_ok=True)
-        for path in set(left) - {moving}:
-            prefix = "unfinished-" if path.name.startswith(TAPE) else ""  # no run of the sweep
-            path.rename(moving / (prefix + path.name))
+        for path in left:
+            name = str(path.relative_to(folder))
+            prefix = "unfinished-" if name.startswith(TAPE) else ""  # no run of the sweep
+            (moving / (prefix + name)).parent.mkdir(parents=True, exist_ok=True)
+            path.rename(moving / (prefix + name))
         moving.rename(folder / earlier)
         if left:
             print(f"what {earlier} left of this job is kept in {folder / earlier}", flush=True)
-        return
-    for path in left:
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        else:
-            path.unlink()
+    else:
+        for path in left:
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+    remove_empty_folders(folder, left)
 
 
 def leftovers(folder: Path) -> list[int]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from dd_lightning.checksums import read_json
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.code_versions import CODE
 from dd_lightning.lab.report.grouping import Grouping
@@ -119,7 +120,7 @@ def _logged_runs(folder: Path) -> tuple[list[StudyRun], list[dict[str, Any]]]:
         state_file = run / STATES / "aim.json"
         if not state_file.is_file():
             continue
-        states.append(json.loads(state_file.read_text()))
+        states.append(read_json(state_file, dict, "Delete it to leave that run out."))
         config = read_stored(run / CONFIG) if (run / CONFIG).is_file() else {}
         overrides = given_values(recorded_overrides(run) or ())
         summary = {"seed": config.get("seed")}

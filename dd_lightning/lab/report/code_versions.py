@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from dd_lightning.checksums import read_json, sealed
 from dd_lightning.files import write_atomically
 
 CODE_FILE = "code.json"
@@ -19,7 +20,9 @@ def read_code(folder: Path) -> dict[str, list[str]]:
     The result is empty for a run of 0.7.0 or earlier, and for one without code of the user.
     """
     file = folder / CODE_FILE
-    return json.loads(file.read_text()) if file.is_file() else {}
+    fix = "Delete it; edits of your code before now then go unnoticed."
+    history: dict[str, list[str]] = read_json(file, dict, fix) if file.is_file() else {}
+    return history
 
 
 def record_code(folder: Path, code: Mapping[str, str], is_resumed: bool) -> None:
@@ -30,7 +33,7 @@ def record_code(folder: Path, code: Mapping[str, str], is_resumed: bool) -> None
         if not digests or digests[-1] != digest:
             digests.append(digest)
     if history or (folder / CODE_FILE).exists():
-        write_atomically(folder / CODE_FILE, json.dumps(history, indent=1))
+        write_atomically(folder / CODE_FILE, sealed(json.dumps(history, indent=1).encode()))
 
 
 def edited_since(folder: Path, code: Mapping[str, str]) -> list[str]:

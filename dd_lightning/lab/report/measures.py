@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import csv
 import itertools
-import json
 import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
@@ -17,13 +16,14 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct, structs
 
+from dd_lightning.checksums import read_json
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.series import Series
 from dd_lightning.protocol import did_you_mean, read_struct
-from dd_lightning.records import SUMMARY, finite
+from dd_lightning.records import finite
 from dd_lightning.records.quality import direction_of, metric_label
 from dd_lightning.records.running_summary import read_results
-from dd_lightning.records.summary import total_of
+from dd_lightning.records.summary import read_summary, total_of
 
 JOB = "job.json"  # in the folder of a run: what the launcher records of a job of a sweep
 LOSS = "validation_loss"
@@ -166,8 +166,14 @@ class StudyRun:
         """The run in a folder that has a summary."""
         series = read_results(folder).series.without_stops()
         plan = read_struct(StudyPlan, config.get("study"), "study.")
-        summary = json.loads((folder / SUMMARY).read_text())
-        return cls(summary, series, plan, folder=folder, config=config, **given)
+        return cls(read_summary(folder), series, plan, folder=folder, config=config, **given)
+
+
+def read_job(mark: Path) -> dict[str, Any]:
+    """Return what a `job.json` records. Raises DamagedFile or OSError."""
+    fix = "Put back a copy of it, or move its folder out of the sweep."
+    job: dict[str, Any] = read_json(mark, dict, fix)
+    return job
 
 
 def loss_at_equal_tokens(run: StudyRun) -> float | None:

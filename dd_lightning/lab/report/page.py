@@ -7,7 +7,9 @@ looks is in `page.html`.
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
+import logging
 import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -16,6 +18,7 @@ from typing import Any
 
 import jinja2
 
+from dd_lightning.checksums import DamagedFile
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.report.figures import TITLES, write_figures
 from dd_lightning.lab.report.style import for_page
@@ -23,6 +26,8 @@ from dd_lightning.records import (
     FIGURES,
     FORMULA,
     PAGE,
+    SUMMARY,
+    TAPE,
     compare_bytes,
     format_bytes,
     write_summary,
@@ -37,10 +42,13 @@ from dd_lightning.records.quality import (
     own_metric,
     with_swapped_pictures,
 )
+from dd_lightning.records.record import RunRecord
 from dd_lightning.records.running_summary import read_results
 from dd_lightning.records.series import AWAY, Series
-from dd_lightning.records.summary import total_of
+from dd_lightning.records.summary import read_summary, total_of, with_account
 from dd_lightning.records.whole_run import is_one_syncer, other_syncers, whole_summary
+
+log = logging.getLogger(__name__)
 
 
 def report_run(run_dir: str | os.PathLike[str]) -> Path:
@@ -54,10 +62,7 @@ def report_run(run_dir: str | os.PathLike[str]) -> Path:
     record = read_results(folder)
     reader, series = record.reader, record.series
     others = [read_results(one) for one in other_syncers(folder)]
-    summary = whole_summary(
-        reader.summary(), [one.reader.summary() for one in others], is_one_syncer(folder)
-    )
-    summary = json.loads(write_summary(folder, summary).read_text())  # now with the data's account
+    summary = json.loads(write_summary(folder, _summary(folder, record, others)).read_text())
     figures = write_figures(folder / FIGURES, series, reader.tokens, summary)
     for one in (
         () if is_one_syncer(folder) else others
@@ -65,6 +70,31 @@ def report_run(run_dir: str | os.PathLike[str]) -> Path:
         series.elements = [*series.elements, *one.series.elements]
     write_atomically(folder / PAGE, render_run(summary, series, figures, folder))
     return folder / PAGE
+
+
+def is_reported(folder: Path) -> bool:
+    """Return whether the page is as new as the tape, and `summary.json` says what the tape says."""
+    try:
+        stored = read_summary(folder)
+        if (folder / PAGE).stat().st_mtime < (folder / TAPE).stat().st_mtime:
+            return False
+    except (FileNotFoundError, DamagedFile):
+        return False
+    others = [read_results(one) for one in other_syncers(folder)]
+    summary = with_account(folder, _summary(folder, read_results(folder), others))
+    return bool(json.loads(json.dumps(summary)) == stored)
+
+
+def _summary(folder: Path, record: RunRecord, others: Sequence[RunRecord]) -> dict[str, Any]:
+    """Return the tape's summary, or the stored one of a finished run whose tape lost its end."""
+    if record.end is None and (folder / SUMMARY).is_file():
+        with contextlib.suppress(DamagedFile):
+            stored = read_summary(folder)
+            if stored["status"] == "finished" and record.last_s <= stored["seconds"]:
+                log.warning("%s lacks its end, so the stored summary is kept", folder / TAPE)
+                return stored
+    first, *rest = (one.reader.summary() for one in (record, *others))
+    return whole_summary(first, rest, is_one_syncer(folder))
 
 
 Summary = Mapping[str, Any]

@@ -36,6 +36,7 @@ from dd_lightning.lab.report.measures import (
     as_list,
     measure_of,
     more_is_better,
+    read_job,
     with_task_directions,
 )
 from dd_lightning.lab.report.stored_rows import (
@@ -360,7 +361,7 @@ def recorded_overrides(folder: Path) -> list[str] | None:
     The launcher's record counts before Hydra's, which is written anew when a run is resumed.
     """
     if (folder / JOB).is_file():
-        return [str(line) for line in json.loads((folder / JOB).read_text())["overrides"]]
+        return [str(line) for line in read_job(folder / JOB)["overrides"]]
     if (folder / OVERRIDES).is_file():
         return [str(line) for line in yaml.safe_load((folder / OVERRIDES).read_text()) or []]
     return None

@@ -105,8 +105,9 @@ def report_study(
     }
     with style.house_style():
         drawn = {name: figure(study) for name, figure in draw.items()}
-        for name, suffix in itertools.product(draw, ("png", "svg", "pdf")):  # of an earlier report
-            (folder / FIGURES / f"{name}.{suffix}").unlink(missing_ok=True)
+        for name, suffix in itertools.product(draw, ("png", "svg", "pdf")):
+            if drawn[name] is None:  # an earlier report may have drawn it
+                (folder / FIGURES / f"{name}.{suffix}").unlink(missing_ok=True)
         figures = [
             style.save_figure(figure, folder / FIGURES / f"{name}.png", pdf=True)
             for name, figure in drawn.items()

@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dd_lightning.files import replacing
+
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
@@ -90,13 +92,18 @@ def new_figure(
 
 def save_figure(figure: Figure, path: Path, pdf: bool = False) -> Path:
     """Save a PNG, and beside it an SVG with plain colours on white, which every program draws."""
-    figure.savefig(path)
+    _save(figure, path)
     figure.set_layout_engine("none")  # keep the layout of the PNG
     if pdf:
         logging.getLogger("fontTools").setLevel(logging.WARNING)  # it logs every glyph
-        figure.savefig(path.with_suffix(".pdf"), metadata={"CreationDate": None})
-    figure.savefig(path.with_suffix(".svg"), metadata={"Date": None})
+        _save(figure, path.with_suffix(".pdf"), metadata={"CreationDate": None})
+    _save(figure, path.with_suffix(".svg"), metadata={"Date": None})
     return path
+
+
+def _save(figure: Figure, path: Path, metadata: dict[str, None] | None = None) -> None:
+    with replacing(path) as file:
+        figure.savefig(file, format=path.suffix[1:], metadata=metadata)
 
 
 def for_page(svg: str) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Collection, Iterator, Sequence
 from itertools import chain
@@ -18,6 +17,7 @@ from dd_lightning.lab.report.study import CONFIG, read_study, recorded_overrides
 from dd_lightning.records import SUMMARY, TAPE, read_tape, runs_in
 from dd_lightning.records.points import Points
 from dd_lightning.records.running_summary import read_record, read_results
+from dd_lightning.records.summary import read_summary
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.yaml_files import read_stored
 
@@ -91,7 +91,7 @@ def _read_run(folder: Path) -> StudyRun:
     if record.end is None:
         summary["status"] = "unfinished"
     elif (folder / SUMMARY).is_file():  # It also has the traffic of a run's other syncers.
-        summary = json.loads((folder / SUMMARY).read_text())
+        summary = read_summary(folder)
     config = read_stored(folder / CONFIG) if (folder / CONFIG).is_file() else record.reader.config
     overrides = given_values(recorded_overrides(folder) or ())
     series = record.series.without_stops()

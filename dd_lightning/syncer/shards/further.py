@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from dd_lightning.errors import SettingError, some_names
-from dd_lightning.files import PARTIAL
+from dd_lightning.files import PARTIAL, appearing
 from dd_lightning.protocol import (
     MOVED,
     Answer,
@@ -377,5 +377,6 @@ class FurtherSyncer:
         with open(partial, "ab" if order.offset else "wb") as file:
             file.write(order.data)
         if order.offset + len(order.data) == order.size:
-            partial.replace(path)
+            with appearing(path) as whole:
+                partial.replace(whole)
             self._bell.ring()

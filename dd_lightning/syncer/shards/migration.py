@@ -16,13 +16,13 @@ import msgspec
 import torch
 
 from dd_lightning.errors import SettingError
-from dd_lightning.files import replacing
+from dd_lightning.files import copy_atomically, replacing
 from dd_lightning.protocol import SyncerConfig, TensorInfo
 from dd_lightning.protocol.accounts import element_weighted
 from dd_lightning.protocol.layout import interleaved, restored_layout
 from dd_lightning.protocol.saving.saved_steps import step_of
 from dd_lightning.syncer.checkpoints import cut_file
-from dd_lightning.syncer.folder import link_checkpoint, list_checkpoints, number_of
+from dd_lightning.syncer.folder import list_checkpoints, number_of
 from dd_lightning.syncer.history import read_core, read_history
 from dd_lightning.syncer.mirror import Mirror
 from dd_lightning.syncer.shards.gathering import new_part_names
@@ -104,7 +104,7 @@ def joined(files: Sequence[Path], folder: Path) -> State:
     core["parts"] = new_part_names(core, len(files))[1:]
     (folder / PARTS).mkdir(exist_ok=True)
     for file, name in zip(files[1:], core["parts"], strict=True):
-        link_checkpoint(file, folder / PARTS / name)
+        copy_atomically(file, folder / PARTS / name, link=True)
     guard = {
         fragment * len(files) + index: history
         for index, state in enumerate(states)

@@ -124,7 +124,7 @@ def test_what_several_releases_left_of_a_job_is_kept(tmp_path):
     for name in ("job-0.2.5.sha256", "tape.jsonl"):
         (tmp_path / name).touch()
     for _ in range(2):
-        sweep.empty_folder(tmp_path, keep=())
+        sweep.empty_folder(tmp_path)
     assert (tmp_path / "0.2.5" / "unfinished-tape.jsonl").exists() and (tmp_path / "0.2.0").exists()
 
 

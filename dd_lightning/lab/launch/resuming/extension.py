@@ -7,6 +7,7 @@ run's own `config.yaml`, whatever today's defaults are. `permissions.py` says wh
 
 from __future__ import annotations
 
+import contextlib
 import copy
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -16,7 +17,7 @@ import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from dd_lightning.errors import SettingError
-from dd_lightning.files import write_atomically
+from dd_lightning.files import appearing, sync_folder, taking_turns, write_atomically
 from dd_lightning.lab.launch.configuration.permissions import FILES, May, permissions_of
 from dd_lightning.lab.launch.configuration.syncer_settings import (
     set_value,
@@ -31,8 +32,10 @@ from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records import SUMMARY
 from dd_lightning.settings.masking import mask
+from dd_lightning.settings.yaml_files import read_stored
 
 ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
+CHANGED = ".changed"  # a folder of the run, for as long as `take_changes` has work
 
 
 def changes_in(overrides: Iterable[str], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -153,9 +156,12 @@ def with_changes(
 
 def store_changes(settings: Settings, folder: Path, changes: Mapping[str, Any]) -> None:
     """Write the checked changes into the run's files, and delete its outdated summary."""
-    if changes:
+    (folder / SUMMARY).unlink(missing_ok=True)  # it is made anew from the tape
+    if not changes:
+        return
+    with taking_turns(folder / CONFIG):
         # Only what changes is written: an earlier release's run keeps that release's defaults.
-        syncer = yaml.safe_load((folder / SYNCER_CONFIG).read_text())
+        syncer = read_stored(folder / SYNCER_CONFIG)
         checked = settings.syncer.to_dict()
         for key in ("timeouts.rejoin", *filter(None, map(syncer_key, changes))):
             set_value(syncer, key, value_at(checked, key))  # `rejoin` follows the restarts
@@ -167,15 +173,29 @@ def store_changes(settings: Settings, folder: Path, changes: Mapping[str, Any]) 
             for name in automatic.NAMES
             if name in (now if f"algorithm.{name}" in changes else before)
         ]
-        config = with_changes(
-            yaml.safe_load((folder / CONFIG).read_text()), changes, may_shorten=True
-        )
+        config = with_changes(read_stored(folder / CONFIG), changes, may_shorten=True)
         for key in changes.keys() & {f"algorithm.{name}" for name in automatic.OUTER}:
             set_value(config, key, value_at(settings.values, key))
-        for name, values in ((SYNCER_CONFIG, syncer), (CONFIG, config)):
-            text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
-            write_atomically(folder / name, text, private=name == CONFIG)
-    (folder / SUMMARY).unlink(missing_ok=True)  # it is made anew from the tape
+        with appearing(folder / CHANGED) as both:
+            both.mkdir(mode=0o700)
+            for name, values in ((SYNCER_CONFIG, syncer), (CONFIG, config)):
+                text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
+                write_atomically(both / name, text, private=True)
+    take_changes(folder)
+
+
+def take_changes(folder: Path) -> None:
+    """Put the changed settings in place, also those of a resume that was killed while it did so.
+
+    The run's two files of settings must change together, so they first appear in one folder.
+    """
+    if (folder / CHANGED).is_dir():
+        with taking_turns(folder / CONFIG):
+            for file in (folder / CHANGED).glob("*.yaml"):
+                file.replace(folder / file.name)
+            sync_folder(folder)
+            with contextlib.suppress(FileNotFoundError):
+                (folder / CHANGED).rmdir()
 
 
 def _keys_of(override: str) -> Iterator[str]:
