@@ -3,29 +3,31 @@
 from __future__ import annotations
 
 import argparse
-import inspect
 import json
-import logging
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from pickle import UnpicklingError
 from typing import Any
 
-import torch
 from torch import Tensor
 
-from dd_lightning.algorithm import canonical_name, import_class, split_name
+from dd_lightning.commands.export_files import (
+    lightning_checkpoint,
+    repeated_names,
+    save_safetensors,
+    save_torch,
+)
 from dd_lightning.commands.export_flags import FOLDERS, SUFFIXES, make_parser
 from dd_lightning.commands.export_folder import save_as_described, save_from_module
-from dd_lightning.commands.export_state import TrainedState
-from dd_lightning.errors import OutageError, SettingError
+from dd_lightning.commands.export_place import DEFAULT_MARK, check_place, exporting
+from dd_lightning.commands.export_sources import Source, find_source, read_task
+from dd_lightning.commands.export_state import GIVE_LEARNER, TrainedState
+from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
 from dd_lightning.protocol import some_names
 from dd_lightning.protocol.config import MOST_COUNT
 from dd_lightning.protocol.saving.saved_steps import flaws, step_of
-from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.syncer import cut_file, read_manifest
 from dd_lightning.syncer.best import best_files
 from dd_lightning.syncer.history import checkpoint_at, read_history
@@ -38,7 +40,6 @@ from dd_lightning.theta import (
     read_checkpoint,
 )
 
-NOT_EXPORTED = ("optimizer_states", "lr_schedulers", "callbacks", "decoupled_diloco")
 TIED = (
     "Tied weights ({names}) are stored under each name, as `load_state_dict` needs.\n"
     "For `safetensors.torch.load_model`, export with --tied-once."
@@ -82,7 +83,7 @@ def _own_checkpoint(folder: Path, cut: str | None, step: int | None) -> Path:
     return checkpoint_at(folder, MOST_COUNT if step is None else step)
 
 
-def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[str]:
+def doubts(parts: Sequence[SyncerCheckpoint]) -> list[str]:
     """Warnings, where the model looks ruined or its parts do not hold the same training."""
     ruined = parts[0].state.get("core", {}).get("loss_watch", {}).get("ruined")
     said = [f"{ruined}."] if ruined else []
@@ -90,13 +91,7 @@ def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[s
     said += [f"the checkpoint is not of one step: {one}." for one in sorted(found)]
     if len(parts) == 1:
         return said
-    said += disagreements([part.state["core"] for part in parts])
-    if lacking := {split_name(name)[0] for name in theta.values} - theta.whole.keys():
-        said.append(
-            f"left out, since only some of their rows were merged after they were unfrozen: "
-            f"{', '.join(sorted(lacking))}."
-        )
-    return said
+    return said + disagreements([part.state["core"] for part in parts])
 
 
 def _passed_over(parts: Sequence[SyncerCheckpoint]) -> list[str]:
@@ -107,102 +102,6 @@ def _passed_over(parts: Sequence[SyncerCheckpoint]) -> list[str]:
     return [
         f"the model is of step {step_of(parts[0].state['core'])}, the newest that all syncers "
         f"have saved; their own newest are of the steps {[one.step for one in newest]}."
-    ]
-
-
-def from_learner(
-    file: Path, theta: SyncerCheckpoint | TrainedState, trusted: bool
-) -> dict[str, Any]:
-    """A learner's checkpoint with Θ in it, and without what only its training needs.
-
-    Raises:
-        ValueError: not a Lightning checkpoint, another model's, or one with classes in it.
-    """
-    try:
-        found = torch.load(file, map_location="cpu", weights_only=not trusted)
-    except OSError as error:
-        raise SettingError(f"--learner is {str(file)!r}: {error.strerror}") from error
-    except UnpicklingError as error:
-        raise SettingError(
-            f"--learner is {str(file)!r}, which holds more than plain values (a class among the "
-            "hyperparameters?); add --trust to load it all the same, if the file is your own."
-        ) from error
-    if "state_dict" not in found:
-        raise SettingError(f"--learner is {str(file)!r}; allowed: a checkpoint of Lightning's.")
-    state = theta if isinstance(theta, TrainedState) else TrainedState.of(theta)
-    whose = f"the learner's checkpoint {file.name}"
-    state.warn(state.into_checkpoint(found["state_dict"], whose), f"left out: {whose} lacks them")
-    return {name: value for name, value in found.items() if name not in NOT_EXPORTED}
-
-
-def save_lightning(module: Any, out: Path) -> None:
-    """Through a Trainer, so that the file is exactly what this Lightning version reads."""
-    import lightning.pytorch as pl
-
-    if not hasattr(module, "training_step"):
-        raise SettingError(
-            f"--format is 'lightning', but {type(module).__name__} is no LightningModule; use "
-            "--format state_dict, safetensors or hf."
-        )
-    if not isinstance(module, pl.LightningModule):
-        import pytorch_lightning as pl
-
-    # This Trainer only writes a file, so its remarks on devices and loggers would mislead.
-    logging.getLogger(f"{pl.__name__}.utilities.rank_zero").setLevel(logging.WARNING)
-    trainer = pl.Trainer(
-        accelerator="cpu",
-        devices=1,
-        logger=False,
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-    )
-    trainer.strategy.connect(module)
-    trainer.save_checkpoint(out, weights_only=True)
-
-
-def task_module(config: Path) -> Any:
-    """The module of a run of `dd-lightning launch`; None of any other run."""
-    if not config.is_file():
-        return None
-    values = read_yaml(config) or {}
-    if not isinstance(values, dict):
-        raise SettingError(f"{config} holds no settings; put back the file that the run wrote.")
-    if "module" not in (values.get("task") or {}):
-        return None
-    from hydra.utils import instantiate
-
-    return instantiate({"_convert_": "all", **values["task"]["module"]})
-
-
-def save_tensors(tensors: Mapping[str, Tensor], out: Path, form: str) -> None:
-    """Raises ValueError where safetensors is missing."""
-    if form == "state_dict":
-        torch.save(dict(tensors), out)
-        return
-    try:
-        from safetensors.torch import save_file
-    except ImportError as error:
-        raise SettingError(
-            "--format is 'safetensors', whose package is missing: pip install 'dd-lightning[kit]'"
-        ) from error
-    # dense copies in row order: the format refuses tied tensors, and channels_last
-    dense = {name: one.detach().to_dense() for name, one in tensors.items()}
-    save_file(
-        {name: one.clone(memory_format=torch.contiguous_format) for name, one in dense.items()},
-        out,
-        metadata={"format": "pt"},
-    )
-
-
-def repeated_names(tensors: Mapping[str, Tensor]) -> list[str]:
-    """Return all names of tied tensors except the first of each."""
-    firsts: dict[Any, str] = {}
-    return [
-        name
-        for name, one in tensors.items()
-        if one.layout == torch.strided and one.numel()
-        if firsts.setdefault((one.data_ptr(), one.dtype, one.shape, one.stride()), name) != name
     ]
 
 
@@ -233,87 +132,75 @@ def _find_config(arguments: argparse.Namespace) -> Path | None:
     return config
 
 
-def _build_module(path: str) -> Any:
-    """The module that --module names. Raises ValueError if it needs arguments."""
-    cls = import_class("--module", path)
-    try:
-        inspect.signature(cls).bind()
-    except TypeError as error:
-        raise SettingError(
-            f"--module is {path!r}; allowed: a module built without arguments ({error}). "
-            "Give --learner FILE instead, a checkpoint that a learner's Trainer wrote."
-        ) from error
-    return cls()
-
-
-def _task_module_here(config: Path, state: TrainedState, form: str) -> Any:
-    """The task's module; None where it needs files of the sites, and the learners' will do."""
-    try:
-        return task_module(config)
-    except Exception as error:
-        cause = error.__cause__ or error  # Hydra wraps it
-        if (
-            form != "hf"
-            or not state.files
-            or not isinstance(cause, OSError | SettingError | OutageError)
-        ):
-            raise
-        state.warnings.append(
-            f"the task's module cannot be built here ({cause}), so the model is exported as the "
-            "learners described it."
-        )
-        return None
-
-
-def _write(arguments: argparse.Namespace, state: TrainedState, config: Path, out: Path) -> int:
-    """The export; how many tensors the model has. Raises ValueError."""
-    form, prefix = arguments.format, arguments.strip_prefix.rstrip(".")
-    prefix += "." if prefix else ""
-    if prefix and form == "lightning":
-        raise SettingError("--strip-prefix needs --format safetensors, state_dict or hf.")
-    if arguments.tied_once and form not in ("safetensors", "state_dict"):
-        raise SettingError("--tied-once needs --format safetensors or state_dict.")
-    checkpoint, module, unplaced = None, None, {}
-    if arguments.learner is not None:
-        file = local_path("--learner", arguments.learner)
-        checkpoint = from_learner(file, state, arguments.trust)
-    elif arguments.module is not None:
-        module = _build_module(arguments.module)
-    else:
-        module = _task_module_here(config, state, form)
+def _write(arguments: argparse.Namespace, state: TrainedState, source: Source, out: Path) -> int:
+    """Write the export, and return how many tensors the model has. Raises ValueError."""
+    form, prefix, module = arguments.format, _prefix(arguments), source.module
+    unplaced: dict[str, Tensor] = {}
     if module is not None:
         unplaced = state.into_module(module)
-        has_own = hasattr(module, "export_state_dict") and form != "lightning" and not prefix
-        tensors = module.export_state_dict() if has_own else module.state_dict()
-    elif checkpoint is not None:
-        tensors = checkpoint["state_dict"]
-    elif form == "lightning":
-        raise SettingError(_NEEDED)
-    else:
-        tensors = state.tensors if form in FOLDERS else state.alone()
-    if form in ("safetensors", "state_dict"):
-        tensors = {**tensors, **unplaced}
-        tensors = without_prefix(tensors, prefix, state) if prefix else tensors
-        if form == "safetensors":
-            others = [name for name, one in tensors.items() if not isinstance(one, Tensor)]
-            state.warn(others, "left out, since safetensors holds only tensors")
-            tensors = {name: one for name, one in tensors.items() if name not in others}
-        repeated = repeated_names({n: one for n, one in tensors.items() if isinstance(one, Tensor)})
-        if arguments.tied_once:
-            tensors = {name: one for name, one in tensors.items() if name not in repeated}
-        elif repeated and form == "safetensors" and not arguments.json:
-            print(TIED.format(names=some_names(repeated, 3)))
-        save_tensors(tensors, out, form)
-        return len(tensors)
-    state.warn(unplaced, "left out, since a new module lacks them; --format state_dict has them")
+        state.hide_missing(module)
+    if form not in (*FOLDERS, "lightning"):
+        return _write_tensors(arguments, state, source, unplaced, out)
+    inside = [name for name in unplaced if name.startswith(prefix)]
+    state.leave_out(inside, "a new module lacks them", "--format state_dict has them")
     if form == "lightning":
-        torch.save(checkpoint, out) if module is None else save_lightning(module, out)
-    elif module is not None:
-        save_from_module(module, state, out, form, prefix)
+        checkpoint = source.checkpoint if module is None else lightning_checkpoint(module)
+        if checkpoint is None:
+            raise SettingError(_NEEDED)
+        state.require()
+        save_torch(checkpoint, out)
+        return len(checkpoint["state_dict"])
+    if module is None:
+        save_as_described(state, out, form, prefix)
+        return len(state.tensors)
+    count = len(module.state_dict())
+    save_from_module(module, state, out, form, prefix)
+    return count
+
+
+def _write_tensors(
+    arguments: argparse.Namespace,
+    state: TrainedState,
+    source: Source,
+    unplaced: Mapping[str, Tensor],
+    out: Path,
+) -> int:
+    form, prefix, module = arguments.format, _prefix(arguments), source.module
+    if module is None:
+        tensors = state.alone() if source.checkpoint is None else source.checkpoint["state_dict"]
+    elif hasattr(module, "export_state_dict") and not prefix and not state.missing:
+        tensors = {**module.export_state_dict(), **unplaced}
     else:
-        learners = {canonical_name(name): one for name, one in tensors.items()}
-        save_as_described(state, learners, out, form, prefix)
+        tensors = {**module.state_dict(), **unplaced}
+    state.require(prefix, f"{GIVE_LEARNER}, or --format hf" if state.described else GIVE_LEARNER)
+    tensors = without_prefix(tensors, prefix, state) if prefix else dict(tensors)
+    others = [name for name, value in tensors.items() if not isinstance(value, Tensor)]
+    repeated = repeated_names({name: tensors[name] for name in tensors if name not in others})
+    if arguments.tied_once:
+        tensors = {name: value for name, value in tensors.items() if name not in repeated}
+    if form == "state_dict":
+        save_torch(tensors, out)
+        return len(tensors)
+    state.leave_out(others, "safetensors holds only tensors", "--format state_dict has them")
+    tensors = {name: value for name, value in tensors.items() if name not in others}
+    save_safetensors(tensors, out)
+    if repeated and not arguments.tied_once and not arguments.json:
+        print(TIED.format(names=some_names(repeated, 3)))
     return len(tensors)
+
+
+def _prefix(arguments: argparse.Namespace) -> str:
+    name = arguments.strip_prefix.rstrip(".")
+    return f"{name}." if name else ""
+
+
+def _texts(settings: Any) -> Iterator[str]:
+    """Yield the texts among nested settings or a script's arguments, any of which may be a path."""
+    if isinstance(settings, str):
+        yield settings.rpartition("=")[2].removeprefix("local-dir:")
+    elif isinstance(settings, dict | list):
+        for value in settings.values() if isinstance(settings, dict) else settings:
+            yield from _texts(value)
 
 
 def _chosen_files(run: Path, arguments: argparse.Namespace) -> tuple[list[Path], list[str]]:
@@ -326,15 +213,20 @@ def _chosen_files(run: Path, arguments: argparse.Namespace) -> tuple[list[Path],
 
 
 def main(argv: list[str]) -> int:
-    """Export; print what was written, and what it lacks."""
+    """Export, and print what was written."""
     arguments = make_parser().parse_args(argv)
+    if _prefix(arguments) and arguments.format == "lightning":
+        raise SettingError("--strip-prefix needs --format safetensors, state_dict or hf.")
+    if arguments.tied_once and arguments.format not in ("safetensors", "state_dict"):
+        raise SettingError("--tied-once needs --format safetensors or state_dict.")
     run, config = local_path("run", arguments.run), _find_config(arguments)
     out = arguments.out and local_path("--out", arguments.out)
     files, warnings = _chosen_files(run, arguments)
     parts = [read_checkpoint(file) for file in files]
     theta = put_together(parts)
     state = TrainedState.of(theta)
-    state.warnings += warnings + doubts(parts, theta)
+    state.allows_partial = arguments.allow_partial
+    state.warnings += warnings + doubts(parts)
     if len(parts) > 1 and arguments.cut is None and arguments.step is None and not arguments.best:
         state.warnings += _passed_over(parts)
     file, form, step = files[0], arguments.format, step_of(parts[0].state.get("core", {}))
@@ -347,15 +239,20 @@ def main(argv: list[str]) -> int:
             f"--out ends in {out.suffix}, but --format is {form!r}; give --format safetensors."
         )
     is_in_history = len(files) == 1 and arguments.cut is None and not arguments.best
-    beside = file if is_in_history else run / file.name
-    out = out or beside.with_name(f"{file.stem}-exported{SUFFIXES.get(form, f'-{form}')}")
-    if out.exists() and out.is_dir() != (form in FOLDERS):
-        kind = "folder" if form in FOLDERS else "file"
-        raise SettingError(f"--out is {str(out)!r}; allowed with --format {form}: a {kind}.")
-    out.parent.mkdir(parents=True, exist_ok=True)
+    beside = file.parent if is_in_history else run
+    folder = file.absolute().parent.parent if is_in_history else run
+    config = config or folder / "config.yaml"
+    learner = arguments.learner and local_path("--learner", arguments.learner)
+    bases = [(model.get("base") or model).get("source") for model in state.described.values()]
+    inputs = [*_texts([read_task(config), bases]), *files, *([learner] if learner else [])]
+    if out:
+        check_place(out, folder, inputs)
+    else:
+        out = beside / f"{file.stem}{DEFAULT_MARK}{SUFFIXES.get(form, f'-{form}')}"
     sys.path.append(os.getcwd())  # the project's own modules, as for `python -m`
-    folder = file.absolute().parent.parent if beside == file else run
-    count = _write(arguments, state, config or folder / "config.yaml", out)
+    source = find_source(arguments, state, config, theta.state.get("run_id"))
+    with exporting(out, is_folder=form in FOLDERS) as partial:
+        count = _write(arguments, state, source, partial)
     for sentence in state.warnings:
         print(f"warning: {sentence}", file=sys.stderr)
     written = {

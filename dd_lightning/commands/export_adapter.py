@@ -10,11 +10,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dd_lightning.commands.export_state import TrainedState
+from dd_lightning.algorithm import canonical_name
+from dd_lightning.commands.export_state import GIVE_LEARNER, TrainedState
 from dd_lightning.hub_models.pretrained import dtype_in, rebuild
 from dd_lightning.hub_models.pretrained_files import embeddings_of, former_vocabulary
-from dd_lightning.protocol import Fate
-from dd_lightning.transport import digest_of, digest_text
+
+WHOLE = "--format safetensors with --learner FILE gives the whole model"
 
 
 def save_adapter(
@@ -34,18 +35,38 @@ def save_adapter(
         _complete(state, wrapper.get_base_model(), embeddings, rows)
         if lacking := embeddings.keys() - state.tensors.keys():
             saves_embeddings = False
-            state.warn(
+            state.leave_out(
                 lacking,
-                "the adapter lacks its embeddings, since the run does not store these whole and "
-                f"they cannot be made of the base model {model.name_or_path!r} here; export where "
-                "that model is, or save the model at a learner",
+                f"the adapter needs these embeddings, and its base model {model.name_or_path!r} "
+                "is not here or has other values",
+                f"Export where the learners' base model is. Or: {GIVE_LEARNER}",
             )
-    unplaced = state.into_module(model, is_partial=True)
-    state.warn(unplaced, f"left out, since {described['class']} has no such tensors")
+    unplaced = state.into_module(model)
+    state.leave_out(unplaced, f"{described['class']} has no such tensors", WHOLE)
     for name, parameter in model.named_parameters():
         if name in state.required:
             parameter.data = parameter.data.to(dtype_in(described))
+    saved = _saved_names(wrapper, model, saves_embeddings)
+    state.missing = {name: why for name, why in state.missing.items() if name in saved}
+    state.require_all()
+    state.leave_out(state.required - saved, "they were trained outside the adapter", WHOLE)
     wrapper.save_pretrained(out, save_embedding_layers=saves_embeddings)
+
+
+def _saved_names(wrapper: Any, model: Any, saves_embeddings: bool) -> set[str]:
+    """Return the names in `model` of the tensors that peft saves, under names of its own."""
+    from peft import get_peft_model_state_dict
+
+    tensors = wrapper.state_dict(keep_vars=True)
+    saved = {
+        id(tensor)
+        for adapter in wrapper.peft_config
+        for tensor in get_peft_model_state_dict(
+            wrapper, tensors, adapter, save_embedding_layers=saves_embeddings
+        ).values()
+    }
+    own = model.state_dict(keep_vars=True)
+    return {canonical_name(name) for name, tensor in own.items() if id(tensor) in saved}
 
 
 def _complete(
@@ -54,7 +75,7 @@ def _complete(
     embeddings: Mapping[str, tuple[str, Tensor]],
     rows: Mapping[str, Tensor],
 ) -> None:
-    """Add the base model's frozen embeddings, if their digests match those of the learners."""
+    """Add the base model's frozen embeddings, if their checksums match the learners'."""
 
     @functools.cache
     def source() -> Any:
@@ -71,10 +92,4 @@ def _complete(
             layer = getattr(source(), method)()  # such as `get_input_embeddings()`
             first = getattr(layer, name.rpartition(".")[2]).detach()[:missing]
             whole = first if whole is None else torch.cat([first.to(whole.dtype), whole])
-        if whole is not None and digest_text(digest_of(whole)) == state.records[name].digest:
-            tied = [
-                other
-                for other, record in state.records.items()
-                if (record.fate, record.same_as) == (Fate.TIED, name)
-            ]
-            state.tensors |= dict.fromkeys([name, *tied], whole)
+        state.take({name: whole}, from_learner=False)

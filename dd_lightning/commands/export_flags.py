@@ -3,7 +3,7 @@
 `--format lightning` (default) is what `Module.load_from_checkpoint` reads. It needs the
 hyperparameters, from a checkpoint that a learner wrote or from the module itself. `safetensors` and
 `state_dict` need neither. `hf` writes a folder that `from_pretrained` loads, or an adapter for
-PEFT, if the module holds such a model. The command lists any tensors that the export lacks.
+PEFT, if the module holds such a model. An export is complete, or nothing is written.
 
 Example:
   dd-lightning export runs/a --format safetensors --out model.safetensors
@@ -21,7 +21,11 @@ def make_parser() -> OneLineParser:
     parser = OneLineParser(prog="dd-lightning export", description=__doc__)
     add = parser.add_argument
     add("run", help="Give the run's folder, or one of the checkpoints in RUN/syncer.")
-    add("--out", help="Write to this file or folder (default: beside the checkpoint).")
+    add(
+        "--out",
+        help="Write to this new file or folder, or replace an earlier export (default: beside the "
+        "checkpoint).",
+    )
     add(
         "--cut",
         metavar="ID",
@@ -57,12 +61,18 @@ def make_parser() -> OneLineParser:
         action="store_true",
         help="Store tied weights under one name, as safetensors' `load_model` expects.",
     )
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument(
+    add(
+        "--allow-partial",
+        action="store_true",
+        help="Leave out the tensors whose trained values cannot be had, instead of failing.",
+    )
+    add(
         "--learner",
         metavar="FILE",
-        help="Take the hyperparameters from this checkpoint of a learner.",
+        help="Take the hyperparameters and the large frozen tensors from this checkpoint of a "
+        "learner. Any file of torch.save or safetensors will do for the frozen tensors.",
     )
+    which = parser.add_mutually_exclusive_group()
     which.add_argument(
         "--module",
         help="Build the module from this dotted path, without arguments, as in train.Model.",

@@ -8,16 +8,16 @@ from typing import Any
 
 from torch import Tensor
 
-from dd_lightning.algorithm import canonical_name
 from dd_lightning.commands.export_adapter import save_adapter
 from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.errors import SettingError
 from dd_lightning.hub_models.pretrained import describe, dtype_in, find_pretrained, rebuild
 from dd_lightning.hub_models.pretrained_files import ModelFiles
 
+ALL_TENSORS = "--format safetensors has them"
 NO_TOKENIZER = (
     "the folder has no tokenizer or processor (and of a sentence model no pooling), since no "
-    "learner has sent one: save yours into it with `save_pretrained`. Learners send what they are "
+    "learner has sent one: load yours from where it is. Learners send what they are "
     "given as tokenizer=..., or as the Trainer's processing_class."
 )
 
@@ -27,20 +27,26 @@ def save_from_module(module: Any, state: TrainedState, out: Path, form: str, pre
     has one. Otherwise its Hugging Face model is saved, with the tokenizer or processor.
 
     Raises:
-        ValueError: it has neither.
+        ValueError: it has neither, or the model is incomplete.
     """
     if not prefix and hasattr(module, f"export_{form}"):
-        out.mkdir(parents=True, exist_ok=True)
+        state.require_all()
         getattr(module, f"export_{form}")(out)
         return
     files = ModelFiles(state.files)
     if files.folders:
-        own = {canonical_name(name): tensor for name, tensor in module.state_dict().items()}
-        save_as_described(state, own, out, form, prefix)
+        state.take(module.state_dict(), from_learner=False)
+        save_as_described(state, out, form, prefix)
         return
     models = find_pretrained(module)
-    model = models[_choose(models, state, form, prefix)]
-    model.save_pretrained(out)
+    chosen = _choose(models, state, form, prefix)
+    model = models[chosen]
+    if state.described.get(chosen, {}).get("adapters"):
+        state.take(module.state_dict(), from_learner=False)
+        save_adapter(state.described[chosen], state.below(chosen), _rows(files, chosen), out)
+    else:
+        state.require_all(chosen)
+        model.save_pretrained(out)
     held = (getattr(module, name, None) for name in ("tokenizer", "processor"))
     savers: list[Any] = [attribute for attribute in held if hasattr(attribute, "save_pretrained")]
     for saver in savers:
@@ -49,13 +55,8 @@ def save_from_module(module: Any, state: TrainedState, out: Path, form: str, pre
         _write_files(files, state, describe(model), out)
 
 
-def save_as_described(
-    state: TrainedState, learners: Mapping[str, Tensor], out: Path, form: str, prefix: str
-) -> None:
+def save_as_described(state: TrainedState, out: Path, form: str, prefix: str) -> None:
     """Export without the user's module, by building the model from the learners' description.
-
-    Args:
-        learners: a learner's `state_dict` with the global weights in it, if one was given.
 
     Raises:
         ValueError: the run has no such model, or it cannot be built.
@@ -65,40 +66,42 @@ def save_as_described(
     folders = files.folders
     if form == "hf" and folders and all(folder.startswith(prefix) for folder in folders):
         outside = [name for name in state.required if not name.startswith(tuple(folders))]
-        state.warn(outside, "trained, but left out, since the model does not save them")
+        _leave_outside(state, outside, prefix)
     else:
         files = ModelFiles(b"") if folders else files  # those are of the whole, not of this part
         folders = {_choose(models, state, form, prefix): "."}
-    state.tensors |= learners
     for part, folder in folders.items():
         (out / folder).mkdir(parents=True, exist_ok=True)
-        rows = {
-            name.removeprefix(part): added
-            for name, added in files.rows.items()
-            if name.startswith(part)
-        }
         if part not in models:
             _save_layer(state.below(part), out / folder)
         elif models[part].get("adapters"):
-            save_adapter(models[part], state.below(part), rows, out / folder)
+            save_adapter(models[part], state.below(part), _rows(files, part), out / folder)
         else:
             _save_model(models[part], state.below(part), out / folder)
     _write_files(files, state, models.get(next(iter(folders)), {}), out)
 
 
+def _rows(files: ModelFiles, part: str) -> dict[str, Tensor]:
+    return {
+        name.removeprefix(part): rows for name, rows in files.rows.items() if name.startswith(part)
+    }
+
+
 def _save_model(described: Mapping[str, Any], state: TrainedState, out: Path) -> None:
     try:
-        model = rebuild(described, from_source=bool(state.lacking - state.tensors.keys()))
-    except OSError as error:
-        raise SettingError(
-            f"the frozen part of the model is in {described.get('source')!r}, which cannot be "
-            "loaded here; export where it can, or give --learner FILE, a learner's checkpoint."
-        ) from error
+        model = rebuild(described, from_source=bool(state.lacking))
+    except OSError:
+        why = f"their base model {described.get('source')!r} cannot be loaded here"
+        state.missing = dict.fromkeys(state.lacking, why)
+        state.require_all()
+        raise
     for parameter in model.parameters():
         if parameter.is_floating_point():
             parameter.data = parameter.data.to(dtype_in(described))
     unplaced = state.into_module(model)
-    state.warn(unplaced, f"left out, since {described['class']} has no such tensors")
+    state.require_all()
+    state.leave_out(unplaced, f"{described['class']} has no such tensors", ALL_TENSORS)
+    state.hide_missing(model)
     model.save_pretrained(out)
 
 
@@ -107,6 +110,7 @@ def _save_layer(state: TrainedState, out: Path) -> None:
     from safetensors.torch import save_file
 
     tensors = {name: tensor.clone() for name, tensor in state.alone().items()}
+    state.require_all()
     save_file(tensors, out / "model.safetensors")
 
 
@@ -121,10 +125,7 @@ def _write_files(
 
 
 def _choose(prefixes: Collection[str], state: TrainedState, form: str, given: str) -> str:
-    """Return the prefix of the model to export: the given one, or else the only trained one.
-
-    Trained tensors outside that model get a warning.
-    """
+    """Return the prefix of the model to export: the given one, or else the only trained one."""
     if form != "hf":
         raise SettingError(
             f"--format is {form!r}, which needs a module with a method export_{form}(folder), as "
@@ -146,5 +147,13 @@ def _choose(prefixes: Collection[str], state: TrainedState, form: str, given: st
             f"{' | '.join(repr(prefix) for prefix in sorted(prefixes))}."
         )
     outside = [name for name in state.required if not name.startswith(choices[0])]
-    state.warn(outside, f"trained, but left out, since they are not below {choices[0]!r}")
+    _leave_outside(state, outside, given)
     return choices[0]
+
+
+def _leave_outside(state: TrainedState, names: list[str], given: str) -> None:
+    """Leave out trained tensors beside the model, if the user has asked for a part."""
+    if given:
+        state.warn(names, f"trained, but left out, since they are not below {given!r}")
+    else:
+        state.leave_out(names, "they were trained outside the Hugging Face model", ALL_TENSORS)

@@ -104,7 +104,10 @@ def rebuild(described: Mapping[str, Any], from_source: bool = False) -> Any:
     config = class_.config_class.from_dict(described["config"])
     if from_source and described["source"]:
         model = class_.from_pretrained(
-            described["source"], config=config, dtype=dtype_in(described)
+            described["source"],
+            config=config,
+            dtype=dtype_in(described),
+            ignore_mismatched_sizes=True,  # as of a new head, which the run has
         )
     else:
         model = class_(config)

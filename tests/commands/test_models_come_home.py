@@ -90,10 +90,10 @@ def train(model, loss=lambda model: model(IDS, labels=IDS).loss, **options):
     model.eval()
 
 
-def exported(capsys):
+def exported(capsys, *more):
     """What the export into `hf` warns of."""
     capsys.readouterr()
-    assert export.main(["run", "--format", "hf", "--out", "hf"]) == 0
+    assert export.main(["run", "--format", "hf", "--out", "hf", *more]) == 0
     return " ".join(line for line in capsys.readouterr().err.splitlines() if "warning:" in line)
 
 
@@ -157,10 +157,38 @@ def test_what_the_folder_lacks_is_named(capsys, monkeypatch):
     monkeypatch.setattr(pretrained_files, "MOST_WHOLE_BYTES", 0)
     train(with_adapter("added tokens"))
     shutil.rmtree("site")
-    warned = exported(capsys)
-    assert (
-        "lm_head.weight" in warned and "lacks its embeddings" in warned and "no tokenizer" in warned
-    )
+    with pytest.raises(SettingError, match=r"lm_head\.weight.*needs these embeddings"):
+        exported(capsys)
+    assert not Path("hf").exists()
+    warned = exported(capsys, "--allow-partial")
+    assert "lm_head.weight" in warned and "no tokenizer" in warned
+
+
+def test_an_adapter_is_refused_if_more_was_trained(capsys):
+    model = with_adapter("in place")
+    model.model.norm.weight.requires_grad_(True)
+    train(model)
+    with pytest.raises(SettingError, match=r"norm\.weight \(they were trained outside the adapter"):
+        exported(capsys)
+
+
+def test_a_frozen_part_comes_only_from_the_learners_base_model(capsys):
+    from transformers import AutoModelForCausalLM
+
+    model = base()
+    model.model.embed_tokens.requires_grad_(False)
+    train(model, tokenizer=tokenizer_of(WORDS))
+    for lose_base in (lambda: base(seed=1), lambda: shutil.rmtree("site")):
+        lose_base()
+        with pytest.raises(SettingError, match=r"would lack model\.embed_tokens\.weight"):
+            exported(capsys, "--allow-partial")
+        assert not Path("hf").exists()
+    base()
+    with pytest.raises(SettingError, match="is an input"):
+        exported(capsys, "--out", "site")
+    assert exported(capsys) == ""
+    loaded = AutoModelForCausalLM.from_pretrained("hf")
+    torch.testing.assert_close(loaded.state_dict(), model.state_dict())
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ import pytest
 
 from dd_lightning import SettingError
 from dd_lightning.cli import main
-from dd_lightning.commands.export import task_module
+from dd_lightning.commands.export_sources import read_task
 from dd_lightning.errors import ExitCode
 from dd_lightning.lab.commands.prepare import prepare_data
 from dd_lightning.lab.launch import build_module, load_trained, scrubbed_environment
@@ -150,7 +150,7 @@ def test_a_damaged_file_of_a_run_is_named(junk, tmp_path, capsys):
         (line,) = capsys.readouterr().err.splitlines()
         assert file in line
     with pytest.raises(SettingError, match=r"config\.yaml"):
-        task_module(tmp_path / "config.yaml")
+        read_task(tmp_path / "config.yaml")
 
 
 @pytest.mark.parametrize("typo", ["task=txet", "task.data.origin=docs", "task.data.source=dcos"])

@@ -12,6 +12,7 @@ from omegaconf import OmegaConf
 from torch import nn
 
 from dd_lightning.commands import export as command
+from dd_lightning.commands.export_files import lightning_checkpoint
 from dd_lightning.lab.launch import Evaluator
 from dd_lightning.tasks.text import GPTModule
 from dd_lightning.theta import STATE_KEY, load_parameters, load_theta
@@ -121,8 +122,7 @@ def test_a_learners_checkpoint_has_all_that_theta_lacks(run, trained, tmp_path):
     """No class is built: hyperparameters and tied names come from the file."""
     other = GPTModule(**trained.hparams)
     learners, out = tmp_path / "learner.ckpt", tmp_path / "model.ckpt"
-    command.save_lightning(other, learners)
-    found = torch.load(learners, weights_only=True)
+    found = lightning_checkpoint(other)
     torch.save(found | {"optimizer_states": [1], "decoupled_diloco": {}}, learners)
     assert command.main([str(run.parents[1]), "--learner", str(learners), "--out", str(out)]) == 0
     loaded = GPTModule.load_from_checkpoint(out, map_location="cpu")

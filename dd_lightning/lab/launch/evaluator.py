@@ -24,6 +24,7 @@ import yaml
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
+from dd_lightning.commands.export_state import NOT_STORED, UNKNOWN, TrainedState
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.task import task_validation
@@ -37,7 +38,7 @@ from dd_lightning.syncer import list_checkpoints
 from dd_lightning.syncer.best import kept_if_best
 from dd_lightning.syncer.parts import common_files
 from dd_lightning.syncer.shards.older_runs import is_older
-from dd_lightning.theta import load_own_state, load_theta, put_together, read_checkpoint
+from dd_lightning.theta import load_theta, put_together, read_checkpoint
 
 log = logging.getLogger(__name__)
 INITIAL = "-0.ckpt"  # how the name of the initial values' checkpoint ends
@@ -166,8 +167,15 @@ class Evaluator:
         """
 
         def load(module: pl.LightningModule) -> None:
-            load_theta(module, theta)
-            load_own_state(module, (extra or {}).values())
+            if not extra:
+                load_theta(module, theta)
+                return
+            state = TrainedState.of_weights(theta, extra, kinds={})
+            state.into_module(module)
+            if not {*state.missing.values()} <= {NOT_STORED, UNKNOWN}:
+                raise SettingError(f"the evaluator's model lacks {state.describe_missing()}.")
+            if state.missing and self._count == 1:
+                log.warning("these have a new module's values: %s", state.describe_missing())
 
         if hasattr(self._validation.module, "configure_for"):  # its shapes follow the weights
             self._validation.module.configure_for(theta)

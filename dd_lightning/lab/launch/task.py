@@ -26,6 +26,8 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch.nn.parameter import is_lazy
 
 from dd_lightning.algorithm import canonical_name, refuse
+from dd_lightning.commands.export_sources import read_weights
+from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
 from dd_lightning.lab.launch.settings import (
     GROUPS,
@@ -56,16 +58,15 @@ from dd_lightning.records import ACCOUNT
 from dd_lightning.records.lightning_logger import check_targets
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.yaml_files import read_stored
-from dd_lightning.syncer import newest_checkpoint
-from dd_lightning.syncer.parts import common_files
+from dd_lightning.syncer import list_checkpoints
+from dd_lightning.syncer.parts import common_files, syncer_folders
 from dd_lightning.theta import (
+    STATE_KEY,
     SyncerCheckpoint,
-    load_own_state,
     load_theta,
     put_together,
     read_checkpoint,
 )
-from dd_lightning.transport import parts_in
 
 TRIAL_BATCHES = 2  # of the validation before a run, as many as Lightning's sanity check has
 SET_BY_THE_LAUNCHER = {  # arguments of the Trainer, and the settings that stand for them
@@ -349,8 +350,8 @@ def load_trained(path: Path, run: Path | None = None) -> Trained:
             f"{folder} has no {CONFIG}; allowed: a run folder of `dd-lightning launch`."
         )
     values = read_stored(folder / CONFIG)
-    if parts_in(path) > 1:
-        theta = put_together([read_checkpoint(one) for one in common_files(path)])
+    if path.is_dir() and any(map(list_checkpoints, syncer_folders(path))):
+        theta = put_together([read_checkpoint(file) for file in common_files(path)])
         return _loaded(values, theta.path, lambda module: _load_checkpoint(module, theta))
     file = _newest_file(path) if path.is_dir() else path
     return _loaded(values, file, lambda module: _load(module, file, as_scored=path.is_dir()))
@@ -389,8 +390,7 @@ def _run_of(file: Path) -> Path:
 
 
 def _newest_file(run: Path) -> Path:
-    lightning = sorted((run / LIGHTNING).glob("step-*.ckpt"))
-    newest = newest_checkpoint(run / "syncer") or (lightning[-1] if lightning else None)
+    newest = max((run / LIGHTNING).glob("step-*.ckpt"), default=None)
     if newest is None:
         raise SettingError(
             f"{run} has no checkpoint in syncer or {LIGHTNING}: has the run written one?"
@@ -404,29 +404,22 @@ def _load(module: pl.LightningModule, file: Path, as_scored: bool) -> None:
     Args:
         as_scored: take the weights that a run scores, and not the average of `WeightAveraging`.
     """
-    if file.suffix == ".safetensors":
-        from safetensors.torch import load_file
-
-        _load_state(module, load_file(file), file)
+    found = read_weights(file, "model")
+    if STATE_KEY in found:
+        _load_checkpoint(module, put_together([read_checkpoint(file)]))
         return
-    try:
-        theta = read_checkpoint(file)
-    except ValueError as not_of_a_syncer:
-        try:
-            found = torch.load(file, map_location="cpu", weights_only=True)
-            state = found["state_dict"]
-            if as_scored:
-                state = found.get("current_model_state", state)
-        except Exception:  # of any kind: then it is neither
-            raise not_of_a_syncer from None
-        _load_state(module, state, file)
-    else:
-        _load_checkpoint(module, put_together([theta]))
+    state = found.get("state_dict", found)
+    _load_state(module, found.get("current_model_state", state) if as_scored else state, file)
 
 
 def _load_checkpoint(module: pl.LightningModule, theta: SyncerCheckpoint) -> None:
-    load_theta(module, theta.whole)
-    load_own_state(module, theta.extra.values())
+    state = TrainedState.of(theta)
+    state.into_module(module)
+    if missing := state.describe_missing():
+        raise SettingError(
+            f"Nothing is scored, because the model would lack {missing}. Evaluate the file that "
+            "`dd-lightning export RUN --learner FILE` makes with a learner's checkpoint."
+        )
 
 
 def _load_state(module: pl.LightningModule, state: dict[str, Any], file: Path) -> None:

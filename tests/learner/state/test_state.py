@@ -139,11 +139,10 @@ def test_a_large_constant_that_differs_in_one_element_is_refused_by_name(tmp_pat
     errors = []
     result = run(tmp_path, pair(s.Large, seeds=(0, 1)), errors=errors, min_learners=1)
     assert len(errors) == 1 and "(0.table)" in str(errors[0]) and "local_tensors" in str(errors[0])
-    assert "0.table: left out" in result.export()[1]
-    assert (
-        "0.table: the learners had other values"
-        in (result.export("--module", f"{__name__}.OtherConstants")[1])
-    )
+    with pytest.raises(ValueError, match=r"0\.table \(the run does not store"):
+        result.export()
+    with pytest.raises(ValueError, match=r"0\.table \(they are frozen, and .* has other values"):
+        result.export("--module", f"{__name__}.OtherConstants")
 
 
 def test_local_tensors_may_differ_and_are_not_merged(tmp_path):
@@ -220,7 +219,7 @@ def test_every_tensor_of_a_random_model_is_merged_or_a_learners_or_named(tmp_pat
     seeds = (0, 0 if s.Large in parts else chance.randint(0, 1))
     models = pair(*parts, seeds=seeds)
     result = run(tmp_path, models, fragments=chance.randint(1, 3), steps=chance.randint(9, 18))
-    got, warned = result.export()
+    got, warned = result.export("--allow-partial")
     layout = next(row for row in result.tape if row["event"] == "layout")
     merged = {name for names in layout["fragments"] for name in names}
     first, second = (model.state_dict() for model in models)

@@ -75,7 +75,7 @@ def test_all_ranks_have_the_merged_and_the_constant_state(tmp_path, kind):
 
     tape = run_over_sockets(tmp_path, config, lambda at: learn(model, model, at, "0"), group)
     result = s.Result(tmp_path, [], tape)
-    got, warned = result.export()
+    got, warned = result.export("--allow-partial")
     own, loaded = zip(*(torch.load(tmp_path / f"rank{n}.pt") for n in (0, 1)), strict=True)
     for name in ("0.net.weight", "0.ema.weight", "2.norm.running_mean", "3.base.weight"):
         assert torch.equal(own[0][name], own[1][name]), name
@@ -83,7 +83,7 @@ def test_all_ranks_have_the_merged_and_the_constant_state(tmp_path, kind):
     assert torch.equal(own[1]["3.base.weight"], model[3].base.weight)
     assert torch.equal(got["3.base.weight"], model[3].base.weight)
     assert not torch.equal(got["0.ema.weight"], start) and got["1.ready"]
-    assert result.fates["0.ema.weight"] == "averaged" and "4.table: left out" in warned
+    assert result.fates["0.ema.weight"] == "averaged" and "left out: 4.table" in warned
 
 
 if __name__ == "__main__":
