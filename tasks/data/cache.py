@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import logging
 import os
-import shutil
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from dd_lightning.errors import SettingError
+from dd_lightning.files import appearing, naming_errors, remove_partials
 from dd_lightning.host.locks import are_supported, try_lock
 
 from .progress import ProgressLog
@@ -33,37 +33,34 @@ def build_once(
     build removes its files. Another process's build is waited for however long it takes.
 
     Raises:
+        SettingError: the folder holds other files, which are left alone.
         TimeoutError: the process that holds the lock has stalled for `timeout_s`.
     """
     if (folder / MANIFEST).is_file():
         return folder
-    folder.parent.mkdir(parents=True, exist_ok=True)
+    with naming_errors(folder.parent, Path(folder.absolute().anchor)):
+        folder.parent.mkdir(parents=True, exist_ok=True)
     with locked(folder.parent / f".{folder.name}.lock", timeout_s) as is_alone:
+        is_taken = folder.is_file() or any(folder.glob("*"))
         if (folder / MANIFEST).is_file():
             return folder
-        for left in folder.parent.iterdir() if is_alone else ():
-            if left.name.startswith(f".{folder.name}.") and left.is_dir():
-                shutil.rmtree(left, ignore_errors=True)
+        if is_taken:
+            raise SettingError(
+                f"{folder} is needed for prepared data, but holds files without a {MANIFEST}. "
+                "Remove it, or choose another task.data.cache_dir."
+            )
+        if is_alone:
+            remove_partials(folder)
         started = time.monotonic()
-        partial = Path(tempfile.mkdtemp(prefix=f".{folder.name}.", dir=folder.parent))
         try:
-            build(partial)
-            partial.chmod(0o755)  # mkdtemp made it private; other users may share the cache
-            _put_in_place(partial, folder)
-        finally:
-            shutil.rmtree(partial, ignore_errors=True)  # nothing left there after the rename
+            with appearing(folder) as partial:
+                partial.mkdir()
+                build(partial)
+        except OSError:
+            if not (folder / MANIFEST).is_file():  # else a process without a lock was faster
+                raise
         log.debug("prepared %s in %.1f s", folder, time.monotonic() - started)
     return folder
-
-
-def _put_in_place(partial: Path, folder: Path) -> None:
-    """Give a finished build its name, unless another process without a lock has been faster."""
-    try:
-        partial.rename(folder)
-    except OSError:
-        if not (folder / MANIFEST).is_file():  # then it is no data set
-            shutil.rmtree(folder, ignore_errors=True)
-            partial.rename(folder)
 
 
 @contextmanager
@@ -75,7 +72,8 @@ def locked(path: Path, timeout_s: float) -> Iterator[bool]:
     Raises:
         TimeoutError: the process that holds it has stalled for `timeout_s`.
     """
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
+    with naming_errors(path):
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
     released = threading.Event()
 
     def beat() -> None:

@@ -20,6 +20,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from errno import EDQUOT, ENOSPC
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
@@ -28,6 +29,7 @@ from fsspec.callbacks import Callback
 from fsspec.implementations.local import LocalFileSystem
 
 from dd_lightning.errors import OutageError, SettingError
+from dd_lightning.files import appearing
 
 from . import web
 from .progress import ProgressLog
@@ -133,7 +135,8 @@ def retried(url: str, work: Callable[[], T], only: Callable[[Exception], bool] |
         except FetchError:
             raise
         except Exception as error:  # each file system has errors of its own
-            if only is not None and not only(error):
+            is_disk_full = isinstance(error, OSError) and error.errno in (ENOSPC, EDQUOT)
+            if is_disk_full or (only is not None and not only(error)):
                 raise
             if (advice := remedy(url, error)) or isinstance(error, FINAL):
                 said = str(error).strip().partition("\n")[0]
@@ -194,19 +197,12 @@ def fetch(url: str, target: Path, sha256: str | None = None) -> None:
     Raises:
         ValueError: as `retried`, or the content is another one.
     """
-    descriptor, name = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)
-    os.close(descriptor)
-    partial = Path(name)
-    try:
+    with appearing(target) as partial:
         for _ in range(ATTEMPTS):
             _download(url, partial)
             if (failure := _mismatch(partial, sha256)) is None:
-                partial.chmod(0o644)  # mkstemp made it private; other users may share the cache
-                partial.replace(target)
                 return
-    finally:
-        partial.unlink(missing_ok=True)
-    raise _given_up(url, ATTEMPTS, str(failure))
+        raise _given_up(url, ATTEMPTS, str(failure))
 
 
 def file_info(url: str) -> dict[str, Any]:

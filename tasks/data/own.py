@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import json
 import os
+import re
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -98,8 +99,8 @@ class OwnFiles:
         if all(stamp is not None and stamp[0] < time.time() - SETTLED_S for stamp in stamps):
             key = json.dumps([with_names, [(file.url, file.name) for file in files], stamps])
             memo = Path(cache_dir, f".source-{hashlib.sha256(key.encode()).hexdigest()[:32]}")
-            if memo.is_file():
-                return memo.read_text()
+            if memo.is_file() and re.fullmatch(rb"[0-9a-f]{64}", known := memo.read_bytes()):
+                return known.decode()
         digest = hashlib.sha256()
         progress = ProgressLog(f"hashing {self.path}", "files", len(files))
         for file, path in zip(files, paths, strict=True):

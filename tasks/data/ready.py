@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import SettingError
+from dd_lightning.files import remove_partials
 
 from .cache import build_once, locked
 from .fetch import SETTING, fetch, is_url
@@ -115,7 +116,9 @@ class FetchFirst:
 
     def __call__(self, path: Path) -> Any:
         if not path.is_file():  # a file that is there was checked when it came
-            with locked(path.with_name(f".{path.name}.lock"), FETCH_WAIT_S):
+            with locked(path.with_name(f".{path.name}.lock"), FETCH_WAIT_S) as is_alone:
+                if is_alone:
+                    remove_partials(path)
                 if not path.is_file():
                     fetch(_file_url(self.url, path.name), path, self.checksums[path.name])
                     log.info("fetched %s to %s", _file_url(self.url, path.name), path)

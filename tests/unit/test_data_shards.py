@@ -127,3 +127,13 @@ def test_waiting_for_another_build_is_bounded(tmp_path):
             build_once(tmp_path / "set", build, timeout_s=0.2)
     finally:
         os.close(descriptor)
+
+
+def test_a_build_removes_no_file_of_the_user(tmp_path):
+    notes = [tmp_path / "set/notes.txt", tmp_path / ".set.backup/notes.txt"]
+    for file in notes:
+        file.parent.mkdir()
+        file.write_text("mine")
+    with pytest.raises(ValueError, match="holds files without a manifest"):
+        build_once(tmp_path / "set", build)
+    assert [file.read_text() for file in notes] == ["mine", "mine"]

@@ -231,7 +231,7 @@ def test_what_is_no_tar_or_has_no_captions_is_refused_by_name(prepared, tmp_path
 def test_a_living_build_is_waited_for_and_a_killed_ones_files_go(tmp_path, monkeypatch):
     monkeypatch.setattr(cache, "HEARTBEAT_S", 0.01)
     monkeypatch.setattr(cache, "POLL_S", 0.01)
-    left, began = put(tmp_path / ".set.killed/train-00000.tar", "half"), threading.Event()
+    left, began = put(tmp_path / "set.0123abcd.partial/train-00000.tar", "half"), threading.Event()
 
     def slow(folder):
         began.set()
