@@ -14,6 +14,7 @@ import logging
 import math
 import os
 import queue
+import sys
 import threading
 import time
 import uuid
@@ -25,6 +26,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
+import msgspec
 from torch import Tensor
 
 from dd_lightning.crash_points import reach
@@ -59,8 +61,9 @@ from dd_lightning.protocol import (
     Welcome,
     as_cut,
 )
-from dd_lightning.protocol.messages import Attach
+from dd_lightning.protocol.messages import MOST_REMARK_CHARACTERS, Attach, Goodbye, Remark
 from dd_lightning.protocol.safeguards.merge_watch import MergeWatch
+from dd_lightning.settings.masking import mask_arguments, mask_text
 from dd_lightning.transport import (
     WIDEST_BYTES,
     Encoded,
@@ -307,7 +310,7 @@ class Comm(ABC):
         for action in self.link.take():
             if isinstance(action, SendToSyncer):
                 if self.channel is not None:
-                    self.channel.send(action.message)
+                    self.channel.send(_without_arguments(action.message))
             elif isinstance(action, Deliver):
                 self._hand_over(action.message, action.payload)
             elif isinstance(action, Reconnect):
@@ -680,7 +683,7 @@ class Dialer:
         address: of the rendezvous, or a run's folder that names it. Those of several syncers have
             commas between them.
         tensors: of the module; no message is larger than all of them together, or a chunk of state.
-        key: path of this learner's key file; "" for a plain channel.
+        key: path of this learner's key file; "" for the user's own.
         timeouts: the run's, as far as they are known.
     """
 
@@ -805,6 +808,16 @@ class Dialer:
         return channel
 
 
+def _without_arguments(message: Message) -> Message:
+    """Return the message without what a warning or an error quotes of the script's arguments."""
+    if not isinstance(message, Remark | Goodbye):
+        return message
+    mask_arguments(sys.argv[1:])
+    if isinstance(message, Goodbye):
+        return msgspec.structs.replace(message, reason=mask_text(message.reason))
+    return msgspec.structs.replace(message, text=mask_text(message.text)[:MOST_REMARK_CHARACTERS])
+
+
 # --------------------------------------------------------------------- a learner's runtime
 
 
@@ -825,7 +838,7 @@ class Runtime(Protocol):
 
 
 class SocketRuntime:
-    """The real one. `key`: path of this learner's key file; "" for a plain channel."""
+    """The real one. `key`: path of this learner's key file; "" for the user's own."""
 
     def __init__(self, key: str) -> None:
         self._key = key

@@ -3,6 +3,8 @@
 A secret is recognized in three ways: by its place (the login or query of a URL, lines of shell), by
 its name (`HF_TOKEN=...`, `--password ...`), and by its value, once that was seen in such a place in
 the settings or the environment. Records call `mask`, and each process calls `mask_output`.
+
+Nothing is guessed about a script's arguments: all but numbers and switches are masked.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TextIO
 from urllib.parse import unquote
 
@@ -48,7 +50,7 @@ _WORD = rf"""(?P<value>{_QUOTED}|(?:\\\\ |\\.|[^\s'"\\])+)"""
 _NAME_FORMS = re.compile(
     r"""(?<![\w.-])(?:
         ([\w.-]+)\\*=                                   # HF_TOKEN=x, --token=x, launcher.setup=x
-      | (--[\w.-]+)(?:[ ]+|['"]?,[ ]?)(?!['"]?--)       # --token x, ['--token', 'x']
+      | (--[\w.-]+)[ ]+(?!['"]?--)                      # --token x
       | (?<=['"])([\w.-]+)['"]:[ ]?(?=['"])             # {'token': 'x'}
       | (?:(?<=[{,])|(?<=,[ ]))([\w.-]+):[ ]?           # {token: x}
       | ((?i:authorization|cookie|\w+-[\w-]+)):[ ]?(?i:(?:bearer|basic|token)[ ])?  # HTTP headers
@@ -91,7 +93,24 @@ _PUBLIC_WORD = re.compile(  # of a shell command: a URL, a path, a data file or 
     r"""|activate|install|load|login)['"]?"""
 )
 
+ARGUMENTS = "arguments"  # the last part of the name of a script's arguments
+_NUMBER = re.compile(
+    r"(?ai)[-+]?(\d[\d_]{0,15}(\.\d{0,20})?|\.\d{1,20})(e[-+]?\d{1,3})?|true|false"
+)
+_NAME_PART = r"(?:(?:[a-z]{1,24}(?:[A-Z][a-z]{2,15}){0,3}|[A-Z]{1,8})\d{0,3}|\d{1,3})"
+_NAME = rf"{_NAME_PART}(?:[_./-]{_NAME_PART}){{0,12}}"  # of words, as in model.init_args.lr
+_SWITCH = re.compile(rf"--({_NAME})?|-[A-Za-z]?")
+_NAMED = re.compile(rf"((?:--|[+~]*){_NAME}=(?=[^=])|-[A-Za-z]=?)(.*)", re.DOTALL)  # -kVALUE too
+# A script's arguments inside one of Hydra's overrides, and the words of that list.
+_ITEM = r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|(?:\\.|[^\s,\[\]'"\\])+"""
+_LISTED = re.compile(
+    rf"""(\A[+~]*[\w.-]*\b{ARGUMENTS}(?:\.\d+)?=)(.*)"""
+    rf"""|(\b{ARGUMENTS}\s*:\s*)(\[(?:{_ITEM}|[\s,])*+\])""",
+    re.DOTALL,
+)
+
 _seen: tuple[str, ...] = ()  # the values of known secrets, longest first
+_arguments: tuple[str, ...] = ()  # the same for masked arguments of a script
 
 
 def mask(value: Any, name: str = "") -> Any:
@@ -104,27 +123,75 @@ def mask(value: Any, name: str = "") -> Any:
     """
     if isinstance(value, Mapping):
         masked: Any = {key: mask(inner, str(key)) for key, inner in value.items()}
+        if value.get("script") == "-m" and isinstance(masked.get(ARGUMENTS), list):
+            masked[ARGUMENTS][:1] = value[ARGUMENTS][:1]  # the module is the program
         return dict.fromkeys(masked, MASK) if _is_secret(name, str(value)) else masked
     if isinstance(value, list | tuple):
-        return _mask_words(value, name)
+        if _plain_name(name) == ARGUMENTS:
+            return mask_arguments(value)
+        return [mask(item, name) for item in value]
     if isinstance(value, str):
-        return _mask_value(value, name)
+        if _plain_name(name) == ARGUMENTS:
+            return _mask_listed(value)
+        return _mask_value(_LISTED.sub(_mask_override, value), name)
     return MASK if isinstance(value, int) and _is_secret(name, str(value)) else value
 
 
-def _mask_words(words: list[Any] | tuple[Any, ...], name: str) -> list[Any]:
-    """Mask the items of a list. In a script's arguments, a flag names the word after it."""
+def mask_arguments(words: Iterable[Any]) -> list[Any]:
+    """Return a script's arguments with only their plain numbers, switches and names left.
+
+    The others are remembered, so that `mask_text` finds them in the script's errors.
+    """
     masked = []
-    previous = ""
+    switch = ""
     for word in words:
-        is_value_of_flag = re.fullmatch(r"--?[\w.-]+", previous) and not str(word).startswith("--")
-        masked.append(mask(word, previous if is_value_of_flag else name))
-        previous = str(word)
+        text = str(word)
+        if _SWITCH.fullmatch(text):
+            switch = text
+            masked.append(word)
+            continue
+        named = _NAMED.fullmatch(text)
+        name, value = named.groups() if named else ("", text)
+        is_harmless = _mask_value(value, name.rstrip("=") or switch) == value
+        if is_harmless and _NUMBER.fullmatch(value):
+            masked.append(word)
+        else:
+            _remember_argument(value)
+            masked.append(name + MASK)
+        switch = ""
     return masked
 
 
+def _mask_override(found: re.Match[str]) -> str:
+    name, listed = (part for part in found.groups() if part is not None)
+    return name + _mask_listed(listed)
+
+
+def _mask_listed(listed: str) -> str:
+    """Mask arguments that are written in Hydra's grammar, as in `[--lr,0.1],[--lr,'0.2']`."""
+    items = re.findall(_ITEM, listed, re.DOTALL)
+    words = [item[1:-1] if item[0] in "'\"" else item for item in items]
+    pairs = zip(items, words, mask_arguments(words), strict=True)
+    shown = (item if masked == word else f"'{masked}'" for item, word, masked in pairs)
+    return re.sub(_ITEM, lambda _: next(shown), listed, flags=re.DOTALL)
+
+
+def _remember_argument(value: str) -> None:
+    """Remember it whole and by its random parts, since an error may quote only a URL's path."""
+    global _arguments
+    parts = {value, *filter(_looks_random, re.findall(r"[\w-]{12,}", value))}
+    new = set(filter(_is_worth_remembering, parts))
+    _arguments = tuple(sorted({*_arguments, *new}, key=len, reverse=True))
+
+
 def mask_text(text: str) -> str:
-    """Return a message or a piece of a log with its secrets replaced."""
+    """Return a message for a record, without secrets and without a script's known arguments."""
+    for argument in _arguments:
+        text = text.replace(argument, MASK)
+    return _without_secrets(text)
+
+
+def _without_secrets(text: str) -> str:
     return _replace(text, lambda secret: MASK)
 
 
@@ -171,7 +238,7 @@ class _MaskedStream:
         self._stream = stream
 
     def write(self, text: str) -> int:
-        self._stream.write(mask_text(text))
+        self._stream.write(_without_secrets(text))  # an argument may name the run's folder
         return len(text)
 
     def __getattr__(self, name: str) -> Any:
@@ -195,8 +262,7 @@ def _is_secret(name: str, value: str) -> bool:
     if plain == "export":  # Slurm's option has values only as NAME=VALUE
         return "=" in value
     if plain in OPAQUE_SETTINGS:
-        is_scripts_choice = name.startswith("--") and _SHORT_WORD.fullmatch(value)  # --setup small
-        return not is_scripts_choice
+        return True
     if _SECRET_NAME.search(plain):
         return not (plain == "pwd" and value.startswith("/"))  # the working directory
     if re.search(r"(^|_)keys?$", plain):  # most keys name a column, a metric or a file
@@ -228,7 +294,9 @@ def _mask_value(value: str, name: str, may_be_setting: bool = True) -> str:
     setting = re.fullmatch(r"""([+~]*[\w.-]+)=(['"]?)(.*)\2""", value, re.DOTALL)
     if setting and may_be_setting:
         key, quote, given = setting.groups()
-        return mask_text(f"{key}={quote}{_mask_value(given, key, may_be_setting=False)}{quote}")
+        return _without_secrets(
+            f"{key}={quote}{_mask_value(given, key, may_be_setting=False)}{quote}"
+        )
     if value.startswith(PIPE) or _plain_name(name) == "ssh_command":
         _remember_shell(value)
         value = mask_command(value)

@@ -7,11 +7,13 @@ import uuid
 from base64 import b64encode
 
 import pytest
+from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from dd_lightning.records import Account
 from dd_lightning.records.tape import TAPE, read_events
 from dd_lightning.settings import masking
 from dd_lightning.settings.masking import bare_url, is_record_of, mask, mask_output, mask_text
+from dd_lightning.settings.overrides import quoted
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit
@@ -21,6 +23,7 @@ SECRET = "s3cR"  # too short to be remembered, so each rule has to find it by it
 @pytest.fixture(autouse=True)
 def nothing_is_remembered(monkeypatch):
     monkeypatch.setattr(masking, "_seen", ())
+    monkeypatch.setattr(masking, "_arguments", ())
 
 
 @pytest.mark.parametrize(
@@ -43,8 +46,6 @@ def nothing_is_remembered(monkeypatch):
         r"train=https\://host\:1/a?sig\=s3cR",
         r"task.arguments=[--token\=s3cR]",
         "login --token s3cR",
-        "task.arguments=['--hf-token','s3cR']",
-        "task.arguments=[--api_key,s3cR]",
         "++launcher.sites.a.setup='login s3cR'",
         r"launcher.setup=login\ s3cR",
         "launcher.sites={a:{ssh:b,setup:'login s3cR'}}",
@@ -104,9 +105,11 @@ def test_a_secret_is_masked_in_settings_which_stay_recognizable(values):
         "--key keys/syncer.key budget.tokens=100000",
         {"tokenizer": "gpt2", "eos_token": "</s>", "text_key": "text", "token": True, "setup": ""},
         pytest.param("a=" * 5000, id="a long chain"),
-        ["--use-auth", "--lr", "3e-4"],
-        ["--n_token", "32000", "--fim_token", "<|fim|>", "--pool_token", "mean"],
-        ["--export", "torchscript", "--setup", "small", "--model_key", "google/Gemma2-9B"],
+        {"arguments": ["--use-auth", "--lr", "3e-4", "--n_token", 32000, "-v", "-j4", "--", "-1"]},
+        {"arguments": ["--model.init_args.lr=0.1", "+data.batchSize=8", "--fp16=True"]},
+        {"script": "-m", "arguments": ["train.main", "7"]},
+        ["task.arguments=[--lr,0.1],['--lr','0.2']"],
+        {"fim_token": "<|fim|>", "pool_token": "mean", "model_key": "google/Gemma2-9B"},
         {"label_key": "labels_v3", "monitorKey": "val/top5", "sort_keys": ["ImageCaption2017"]},
         {"n_token": 32000, "export": {"format": "onnx"}, "max_tokens": 4096},
         "nll/token=2.5 us/token=1250 eval_pass=0.5s PWD=/home/me",
@@ -120,6 +123,32 @@ def test_harmless_values_are_kept(value):
 @pytest.mark.parametrize("value", [123456, "letmein"])
 def test_a_plain_value_is_masked_under_the_name_of_a_login(name, value):
     assert mask({name: value}) == {name: masking.MASK}
+
+
+@pytest.mark.parametrize(
+    ("words", "shown"),
+    [
+        (["--notify", SECRET, "--lr", "1"], "--notify <masked> --lr 1"),
+        ([f"--notify={SECRET}", f"hook={SECRET}"], "--notify=<masked> hook=<masked>"),
+        ([f"-n{SECRET}", "-phunter", f"-n={SECRET}"], "-n<masked> -p<masked> -n=<masked>"),
+        ([SECRET, f"{SECRET}=1", "abcd==", f"--{SECRET}"], "<masked> <masked> <masked> <masked>"),
+        (["--password", "123456", "--pin", "1" * 30], "--password <masked> --pin <masked>"),
+        ([f"a',] {SECRET}\\", f"1\n{SECRET}"], "<masked> <masked>"),
+    ],
+)
+def test_of_a_scripts_arguments_only_numbers_and_switches_are_kept(words, shown):
+    masked = mask({"task": {"arguments": words}})
+    assert " ".join(masked["task"]["arguments"]) == shown and mask(masked) == masked
+    listed = f"[{','.join(map(quoted, words))}]"
+    for override in (f"task.arguments={listed}", f"++sites={{a:{{task.arguments:{listed}}}}}"):
+        assert SECRET not in mask(override) and "hunter" not in mask(override)
+        OverridesParser.create().parse_override(mask(override))
+
+
+def test_a_record_hides_what_an_error_quotes_of_an_argument():
+    mask({"arguments": ["https://example.invalid/hooks/Zq8xHook41Ab7Kp2", "correct horse"]})
+    said = mask_text("no answer from /hooks/Zq8xHook41Ab7Kp2 for 'correct horse'")
+    assert said == "no answer from /hooks/<masked> for '<masked>'"
 
 
 def test_random_keys_are_masked_under_any_name_for_a_key():

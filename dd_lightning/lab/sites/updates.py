@@ -19,6 +19,7 @@ from dd_lightning.lab.sites.site_file import (
 )
 from dd_lightning.lab.sites.uplink import Uplink
 from dd_lightning.protocol import read_struct
+from dd_lightning.settings.masking import mask
 from dd_lightning.transport import load_dial_keys
 
 CURRENT = "current.yaml"  # the file's settings with the run's changes, as the learner reads them
@@ -72,7 +73,7 @@ class Updates:
         if self._site.rank == 0:
             for key, value in self._uplink.changes.items():
                 if value_at(settings, key) != value_at(self._site.file.settings, key):
-                    self._site.say(f"takes {key}={value} from the run")
+                    self._site.say(f"takes {key}={mask(value, key)} from the run")
                 elif value_at(self._site.file.own, key) not in (None, value):
                     self._uplink.warn(
                         f"it keeps the {key} that `join` was given, and not the run's"

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dd_lightning.settings.masking import mask_text
+from dd_lightning.settings.masking import MASK, mask, mask_arguments
 
 OPTION = re.compile(r"--?[A-Za-z_]")  # a negative number is a value
 SETTING = re.compile(r"[+~]*([A-Za-z_][\w./@-]*)=")  # as Hydra takes them
@@ -15,8 +15,8 @@ Task = Mapping[str, Any]
 
 
 def command_line(task: Task) -> str:
-    """Return the script and its arguments as one would type them, without secrets."""
-    return mask_text(shlex.join([task["script"], *_words(task)]))
+    """Return the script and its arguments as one would type them, as far as a log may have them."""
+    return _typed([task["script"], *_words(mask(task))])
 
 
 def warning_of_dropped(who: str, launched: Task, own: Task) -> str:
@@ -32,9 +32,13 @@ def warning_of_dropped(who: str, launched: Task, own: Task) -> str:
     if not dropped:
         return ""
     return (
-        f"{who} runs without `{mask_text(shlex.join(dropped))}`, since its task.arguments replace "
+        f"{who} runs without `{_typed(mask_arguments(dropped))}`, since its task.arguments replace "
         "all others. If it needs that, add it to them"
     )
+
+
+def _typed(words: Sequence[str]) -> str:
+    return " ".join(word if MASK in word else shlex.quote(word) for word in words)
 
 
 def _words(task: Task) -> list[str]:

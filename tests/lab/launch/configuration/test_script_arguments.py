@@ -21,7 +21,7 @@ def task(words):
         ("--lr 0.005 --data en", "--data=ja", "--lr 0.005"),
         ("--shift -1 --fast", "--fast", "--shift -1"),
         ("model.lr=0.1 +data=en", "data=ja", "model.lr=0.1"),
-        ("fit east --lr=0.1", "fit --lr 0.2", "east"),
+        ("fit east --lr=0.1", "fit --lr 0.2", "<masked>"),
         ("east --lr 0.005", "west --lr=0.01 --devices 2", None),
         ("", "east", None),
     ],
@@ -32,7 +32,7 @@ def test_only_an_argument_without_a_replacement_is_named(launched, own, dropped)
 
 
 def test_no_secret_is_shown():
-    launched = task("--api-token=hunter2hunter2 --lr 1")
+    launched = task("--notify=hunter2 hunter2 --lr 1")
     assert "hunter2" not in command_line(launched) + warning_of_dropped("a", launched, task(""))
 
 
