@@ -9,7 +9,8 @@ from __future__ import annotations
 import codecs
 import os
 import re
-from collections.abc import Hashable, Iterable
+import zlib
+from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,10 +18,12 @@ from typing import Any
 import yaml
 
 from dd_lightning.errors import SettingError
+from dd_lightning.files import write_atomically
 
 MAX_BYTES = 2**20  # of a file, and of its values once every alias is expanded
 MAX_VALUES = 50_000  # keys, scalars, lists and mappings, once every alias is expanded
 MAX_DEPTH = 32
+CHECKSUM = "# Checksum, to delete if you change a value: "  # earlier releases pass a comment over
 
 _TAG = "tag:yaml.org,2002:"
 _DIGITS = r"[0-9][0-9_]*"
@@ -49,6 +52,38 @@ def read_yaml(path: str | os.PathLike[str]) -> Any:
     return parse_yaml(read_text(path), os.fspath(path))
 
 
+def checksum_of(text: str) -> str:
+    """Return a checksum that ignores lines of comment, and the line ends that a copy may change."""
+    kept = "\n".join(line for line in re.split(r"\r?\n", text) if line and line[0] != "#")
+    return f"{zlib.crc32(kept.encode()):08x}"
+
+
+def checksum_line(*texts: str) -> str:
+    """Return the comment that states the checksum of each text."""
+    return f"{CHECKSUM}{' '.join(map(checksum_of, texts))}\n"
+
+
+def stated_checksums(text: str) -> list[str] | None:
+    """Return the checksums in a text's `checksum_line`, or None if it has none."""
+    found = re.search(rf"^{CHECKSUM}(.*)", text, re.MULTILINE)
+    return found[1].split() if found else None
+
+
+def verified(text: str, path: Path) -> str:
+    """Return a file's text. Raises SettingError if it states a checksum, and has another."""
+    if stated_checksums(text) not in (None, [checksum_of(text)]):
+        raise SettingError(
+            f"{path} is damaged or was edited. Put back a copy of it. To keep an edit, delete the "
+            "line of its checksum."
+        )
+    return text
+
+
+def read_checked(path: Path) -> Any:
+    """Read a file as `read_yaml` does, once it is `verified`."""
+    return parse_yaml(verified(read_text(path), path), str(path))
+
+
 def read_text(path: str | os.PathLike[str], max_bytes: int = MAX_BYTES, kind: str = "YAML") -> str:
     """Read a text file of at most `max_bytes`, in UTF-8 or as its byte order mark says.
 
@@ -73,8 +108,12 @@ def read_text(path: str | os.PathLike[str], max_bytes: int = MAX_BYTES, kind: st
         ) from None
 
 
-def parse_yaml(text: str, name: str) -> Any:
-    """Parse a YAML text as `read_yaml` does. `name` stands for the text in errors."""
+def parse_yaml(text: str, name: str, words: str = "") -> Any:
+    """Parse a YAML text as `read_yaml` does. `name` stands for the text in errors.
+
+    Args:
+        words: the last part of the keys whose lists hold text as typed, such as `050` or `no`.
+    """
 
     def refusal(line: int, problem: str) -> ValueError:  # no excerpt: the line may hold a secret
         return SettingError(f"{name}, line {line + 1}: {' '.join(problem.split())}.")
@@ -84,7 +123,9 @@ def parse_yaml(text: str, name: str) -> Any:
         raise refusal(text.count("\n", 0, odd.start()), problem)
     try:
         _check_limits(yaml.parse(text, _Loader))
-        return yaml.load(text, _Loader)
+        loader = _Loader(text)
+        loader.words = words
+        return loader.get_single_data()
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line if error.problem_mark else 0
         raise refusal(line, _explain(error, "".join(text.split("\n")[line : line + 1]))) from None
@@ -156,6 +197,8 @@ _Base: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # PyYAML can be buil
 class _Loader(_Base):
     """PyYAML's safe loader with the numbers of YAML 1.2, and without repeated keys."""
 
+    words = ""  # as in `parse_yaml`
+
     def construct_document(self, node: yaml.Node) -> Any:
         self._check_keys(node)  # first: merging `<<` changes the nodes
         return super().construct_document(node)
@@ -185,7 +228,14 @@ class _Loader(_Base):
                         problem = f"the key {name!r} is repeated; line {lines[name]} has it too"
                         raise _error(problem, key.start_mark)
                     lines[name] = key.start_mark.line + 1
+                    has_words = self.words and str(name).rpartition(".")[2] == self.words
+                    if has_words and isinstance(value, yaml.SequenceNode):
+                        value.value = [*map(_as_text, value.value)]
                 self._check_keys(value)
+
+
+def _as_text(node: yaml.Node) -> yaml.Node:
+    return yaml.ScalarNode(f"{_TAG}str", node.value) if isinstance(node, yaml.ScalarNode) else node
 
 
 _REPLACED = {*_NUMBERS, f"{_TAG}timestamp", f"{_TAG}value"}
@@ -198,12 +248,22 @@ for _tag, _pattern in _NUMBERS.items():
 _Loader.add_constructor(f"{_TAG}int", _Loader.construct_integer)
 
 
+def write_stored(path: Path, values: Mapping[str, Any]) -> None:
+    """Write a run's settings for `read_stored`, with a checksum, for their owner alone."""
+    text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
+    write_atomically(path, checksum_line(text) + text, private=True)
+
+
 def read_stored(path: Path) -> dict[str, Any]:
     """Read settings that a run has written, with the PyYAML rules that wrote them."""
     try:
-        values = yaml.safe_load(path.read_bytes()) or {}
-    except (OSError, yaml.YAMLError) as error:
-        raise SettingError(f"{path} cannot be read: {error}") from error
+        values = yaml.safe_load(verified(path.read_bytes().decode("utf-8-sig"), path))
+    except OSError as error:
+        raise SettingError(f"{path} cannot be read: {error.strerror}.") from error
+    except (yaml.YAMLError, UnicodeError):  # no excerpt: the line may hold a secret
+        raise SettingError(
+            f"{path} cannot be read: it is no YAML. Put back the file that the run wrote."
+        ) from None
     if not isinstance(values, dict):
         raise SettingError(f"{path} holds no settings; put back the file that the run wrote.")
     return values

@@ -18,8 +18,8 @@ from dd_lightning.algorithm import check_choice, refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
 from dd_lightning.protocol import AUTO, PRESETS, SyncerConfig
-from dd_lightning.records import TAPE
-from dd_lightning.settings.yaml_files import parse_yaml, read_yaml
+from dd_lightning.records import SUMMARY, TAPE
+from dd_lightning.settings.yaml_files import parse_yaml, read_checked
 from dd_lightning.syncer.checkpoints import cut_file, read_manifest
 from dd_lightning.syncer.flags import make_parser
 from dd_lightning.syncer.folder import (
@@ -259,7 +259,7 @@ def _read(file: Path) -> Any:
     if not file.is_file():
         raise refuse("--config", str(file), "an existing YAML file")
     try:
-        found = read_yaml(file)
+        found = read_checked(file)
     except ValueError as error:
         raise SettingError(f"--config {error}") from error
     if not isinstance(found, dict | None):
@@ -314,6 +314,9 @@ def _check_run_dir(
     if not resume and ((run_dir / TAPE).exists() or list_checkpoints(syncer)):
         fix = "To go on with that run, give --resume."
         raise refuse("--run-dir", str(run_dir), "a folder that holds no run yet", fix)
+    if not resume and (run_dir / SUMMARY).exists():
+        fix = f"The run would overwrite {run_dir / SUMMARY}."
+        raise refuse("--run-dir", str(run_dir), f"a folder without a {SUMMARY} of yours", fix)
     if not resume and past.mirrored.run_id:
         raise SettingError(
             f"--mirror holds run {past.mirrored.run_id}; allowed: an empty place. To go "

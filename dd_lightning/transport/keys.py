@@ -32,17 +32,31 @@ import zmq
 from zmq.utils import z85
 
 from dd_lightning.errors import SettingError
-from dd_lightning.files import naming_errors, taking_turns, write_atomically
+from dd_lightning.files import (
+    appearing,
+    naming_errors,
+    remove_partials,
+    sync_folder,
+    taking_turns,
+    write_atomically,
+)
 from dd_lightning.host.users import OTHERS, make_own_folder, state_folder
-from dd_lightning.settings.yaml_files import read_yaml
+from dd_lightning.settings.yaml_files import (
+    checksum_line,
+    checksum_of,
+    read_checked,
+    read_text,
+    read_yaml,
+    stated_checksums,
+)
 from dd_lightning.transport.addresses import unmapped
 
 SYNCER, LEARNER, OPERATOR = "syncer", "learner", "operator"
 SYNCER_FILE, ALLOWED_FILE = "syncer.key", "allowed.yaml"
+UNFINISHED = ".unfinished-syncer.key"  # its name until all of a new run's keys are written
 USER_FILE = "user.key"  # in the user's `state_folder`
 KEY_CHARS = 40  # of a key in Z85, the form ZeroMQ takes
 SECRET_FILES = ("*.key", "*.site")
-SECRET_MODE = 0o600
 MAKE = "Make one with `dd-lightning keys new`."
 OF_ITS_USER = "A run without key files is open only to the user who has started it."
 _SYNCER_HEAD = """\
@@ -63,6 +77,7 @@ _ALLOWED_HEAD = """\
 # A running syncer follows it within seconds: who is taken out is put out of the run.
 # Only keys whose name begins with "operator " may stop or save the run.
 """
+_ALLOWED_END = "# End of the list."
 _USE = {
     LEARNER: "DD_KEY={name} python train.py",
     OPERATOR: "dd-lightning status tcp://HOST:PORT --key {name}",
@@ -132,7 +147,9 @@ def load_dial_keys(path: Path) -> DialKeys:
         ValueError: the file is missing, unreadable, open to others or no such file.
     """
     values = _read_secret(path, (LEARNER, OPERATOR))
-    return DialKeys(*_pair(path, values), _key(path, values, "syncer"), str(path))
+    keys = DialKeys(*_pair(path, values), _key(path, values, "syncer"), str(path))
+    read_checked(path)  # nothing else would show a flipped bit in the syncer's key
+    return keys
 
 
 def make_user_key() -> Path:
@@ -176,7 +193,7 @@ def _load_user_key(path: Path) -> DialKeys:
     return own
 
 
-def read_allowed(allow: Path) -> dict[bytes, str]:
+def read_allowed(allow: Path, verify: bool = True) -> dict[bytes, str]:
     """Public key to name, of `allow`: one file, or every *.yaml in a folder.
 
     Raises:
@@ -196,7 +213,32 @@ def read_allowed(allow: Path) -> dict[bytes, str]:
                 f"as in the {ALLOWED_FILE} that `dd-lightning keys new` writes."
             )
         found |= {_key(file, keys, name): str(name) for name in keys}
+        if verify:
+            _check_entries(file, values)
     return found
+
+
+def _check_entries(file: Path, values: Mapping[str, Any]) -> None:
+    """Refuse a list that is cut short or has a changed entry. Lines may be added or taken out."""
+    text = read_text(file)
+    if (stated := stated_checksums(text)) is None:
+        return
+    found = set(map(checksum_of, _entries(values["allowed"])))
+    has_changed = len(values) > 1 or (found - {*stated} and {*stated} - found)
+    if has_changed or _ALLOWED_END not in text:
+        raise SettingError(
+            f"{file} is damaged: it is cut short, or an entry has changed. Put back a copy. To "
+            "keep it as it is, delete the line of its checksums."
+        )
+
+
+def _write_allowed(file: Path, keys: Mapping[str, str]) -> None:
+    text = checksum_line(*_entries(keys)) + _dump({"allowed": keys})
+    write_atomically(file, f"{_ALLOWED_HEAD}{text}{_ALLOWED_END}\n")
+
+
+def _entries(keys: Mapping[str, str]) -> list[str]:
+    return [f"{name} {key}" for name, key in keys.items()]
 
 
 def _lists_in(allow: Path) -> list[Path]:
@@ -231,7 +273,7 @@ def _read_yaml(path: Path) -> dict[str, Any]:
 
 def _key(path: Path, values: Mapping[Any, Any], name: Any) -> bytes:
     value = values.get(name)
-    if isinstance(value, str) and len(value) == KEY_CHARS:
+    if isinstance(value, str) and len(value) == KEY_CHARS and value.isascii():
         with contextlib.suppress(KeyError, struct.error):  # no digit of Z85; above 32 bits
             z85.decode(value)
             return value.encode()
@@ -254,22 +296,43 @@ def new_keys(folder: Path, learners: Sequence[str], operator: str) -> list[Path]
     Raises:
         ValueError: a file is there already (nothing is written then), or an id is given twice.
     """
-    public, secret = zmq.curve_keypair()
-    head = _SYNCER_HEAD.format(name=SYNCER_FILE, allowed=ALLOWED_FILE)
-    files = {folder / SYNCER_FILE: _text(head, kind=SYNCER, public=public, secret=secret)}
     dialing = [(LEARNER, learner) for learner in learners] + [(OPERATOR, operator)]
-    return _write(folder, dialing, public, {}, files)
+    paths = [folder / SYNCER_FILE, *_paths(folder, dialing), folder / ALLOWED_FILE]
+    if not folder.exists():
+        with naming_errors(folder, Path(folder.anchor)):
+            folder.parent.mkdir(parents=True, exist_ok=True)
+        with taking_turns(folder):
+            if not folder.exists():
+                with appearing(folder) as made:
+                    _write_new(made, dialing)
+                return paths
+    with taking_turns(folder / ALLOWED_FILE):
+        _remove_unfinished(folder)
+        _refuse_existing(paths)
+        _write_new(folder, dialing)
+    return paths
 
 
 def add_keys(folder: Path, learners: Sequence[str]) -> list[Path]:
     """Makes keys of more learners beside those of a run, and lets them in.
 
+    A call that was killed has left names on the list without files. Repeating it makes those.
+
     Raises:
         ValueError: `folder` has no keys of a run, or one of these learners' already.
     """
-    public = _key(folder / SYNCER_FILE, _read_secret(folder / SYNCER_FILE, (SYNCER,)), "public")
-    allowed = {name: key for key, name in read_allowed(folder / ALLOWED_FILE).items()}
-    return _write(folder, [(LEARNER, learner) for learner in learners], public, allowed, {})
+    public, _ = _pair(folder / SYNCER_FILE, _read_secret(folder / SYNCER_FILE, (SYNCER,)))
+    paths = _paths(folder, [(LEARNER, learner) for learner in learners])
+    with taking_turns(folder / ALLOWED_FILE):
+        allowed = {name: key for key, name in read_allowed(folder / ALLOWED_FILE).items()}
+        lacking = [
+            (LEARNER, name) for name in learners if not key_file(folder, LEARNER, name).exists()
+        ]
+        was_killed = lacking and all(f"{LEARNER} {name}" in allowed for name in learners)
+        if not was_killed:
+            _refuse_existing(paths)
+        _write(folder, lacking, public, allowed)
+    return [*paths, folder / ALLOWED_FILE]
 
 
 def revoke_keys(folder: Path, learners: Sequence[str]) -> list[Path]:
@@ -279,6 +342,11 @@ def revoke_keys(folder: Path, learners: Sequence[str]) -> list[Path]:
         ValueError: one of them is on no list there. Nothing is changed then.
     """
     read_allowed(folder)  # raises for what is no allow-list
+    with taking_turns(folder / ALLOWED_FILE):
+        return _revoke(folder, learners)
+
+
+def _revoke(folder: Path, learners: Sequence[str]) -> list[Path]:
     lists = {file: _read_yaml(file)["allowed"] for file in _lists_in(folder)}
     listed = {str(name): key for keys in lists.values() for name, key in keys.items()}
     prefix = f"{LEARNER} "
@@ -294,7 +362,7 @@ def revoke_keys(folder: Path, learners: Sequence[str]) -> list[Path]:
     changed = [file for file, keys in lists.items() if revoked & {*keys.values()}]
     for file in changed:
         left = {name: key for name, key in lists[file].items() if key not in revoked}
-        write_atomically(file, _ALLOWED_HEAD + _dump({"allowed": left}))
+        _write_allowed(file, left)
     return changed
 
 
@@ -312,49 +380,75 @@ def make_private_folder(folder: Path) -> None:
     for path in [git] if is_project and not sky.exists() else [git, sky]:
         there = path.read_text(errors="replace").splitlines() if path.exists() else []
         if missing := [pattern for pattern in SECRET_FILES if pattern not in there]:
-            with open(path, "a") as file:
+            with naming_errors(path), open(path, "a") as file:  # it may be the user's, or a link
                 file.write("\n" * bool(there) + "\n".join(missing) + "\n")
 
 
+def _paths(folder: Path, dialing: Sequence[tuple[str, str]]) -> list[Path]:
+    for kind, name in dialing:
+        if dialing.count((kind, name)) > 1:
+            raise SettingError(f"the {kind} {name!r} is given twice; allowed: each id once.")
+    return [key_file(folder, kind, name) for kind, name in dialing]
+
+
+def _refuse_existing(paths: Sequence[Path]) -> None:
+    for path in filter(os.path.lexists, paths):
+        raise SettingError(
+            f"{path} is there already, and keys are never overwritten; allowed: a folder "
+            "without it (--dir), or `dd-lightning keys add` for more learners of that run."
+        )
+
+
+def _write_new(folder: Path, dialing: Sequence[tuple[str, str]]) -> None:
+    """Write a run's keys. They count once the syncer's file has its name, which it gets last."""
+    public, secret = zmq.curve_keypair()
+    head = _SYNCER_HEAD.format(name=SYNCER_FILE, allowed=ALLOWED_FILE)
+    make_private_folder(folder)
+    text = _text(head, kind=SYNCER, public=public, secret=secret)
+    write_atomically(folder / UNFINISHED, text, private=True)
+    _write(folder, dialing, public, {})
+    (folder / UNFINISHED).rename(folder / SYNCER_FILE)
+    sync_folder(folder)
+
+
+def _remove_unfinished(folder: Path) -> None:
+    """Remove what a killed `new_keys` has written: the files that name its syncer, and its list."""
+    remove_partials(folder / UNFINISHED)
+    if not (folder / UNFINISHED).exists() or (folder / SYNCER_FILE).exists():
+        return
+    syncer, _ = _pair(folder / UNFINISHED, _read_yaml(folder / UNFINISHED))
+    for path in folder.glob("*.key"):
+        with contextlib.suppress(SettingError):  # a file of the user's
+            if load_dial_keys(path).syncer == syncer:
+                path.unlink()
+    (folder / ALLOWED_FILE).unlink(missing_ok=True)
+    (folder / UNFINISHED).unlink()
+
+
 def _write(
-    folder: Path,
-    dialing: Sequence[tuple[str, str]],
-    syncer: bytes,
-    allowed: dict[str, bytes],
-    files: dict[Path, str],
-) -> list[Path]:
-    """These `files`, one for each of `dialing`, and the list of who is `allowed`, which is new
-    where the syncer's file is."""
-    listed = folder / ALLOWED_FILE
-    new = [listed] if files else []
+    folder: Path, dialing: Sequence[tuple[str, str]], syncer: bytes, allowed: dict[str, bytes]
+) -> None:
+    """Write a key file for each of `dialing`, and add them to those who are `allowed`.
+
+    The list comes first, because a key file that it lacks is that of a revoked learner.
+    """
+    files = {}
     for kind, name in dialing:
         path = key_file(folder, kind, name)
-        if path in files:
-            raise SettingError(f"the {kind} {name!r} is given twice; allowed: each id once.")
         public, secret = zmq.curve_keypair()
         head = _DIAL_HEAD.format(who=f"{kind} {name}", use=_USE[kind].format(name=path.name))
         files[path] = _text(head, kind=kind, name=name, public=public, secret=secret, syncer=syncer)
         allowed[f"{kind} {name}"] = public
-    for path in [*files, *new]:
-        if path.exists():
-            raise SettingError(
-                f"{path} is there already, and keys are never overwritten; allowed: a folder "
-                "without it (--dir), or `dd-lightning keys add` for more learners of that run."
-            )
-    make_private_folder(folder)
-    for path, text in files.items():
-        # never over an existing file, and never readable by others, not even for a moment
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, SECRET_MODE)
-        with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-            file.write(text)
     keys = {name: key.decode() for name, key in allowed.items()}
-    write_atomically(listed, _ALLOWED_HEAD + _dump({"allowed": keys}))  # a syncer may be reading it
-    return [*files, listed]
+    _write_allowed(folder / ALLOWED_FILE, keys)
+    for path, text in files.items():
+        remove_partials(path)
+        write_atomically(path, text, private=True)
 
 
 def _text(head: str, **values: str | bytes) -> str:
     plain = {k: v.decode() if isinstance(v, bytes) else v for k, v in values.items()}
-    return head + _dump(plain)
+    return head + _dump(plain) + checksum_line(_dump(plain))
 
 
 def _dump(values: Mapping[str, Any]) -> str:
@@ -477,7 +571,7 @@ class KeyChecker:
             return
         self._stamp = stamp
         try:
-            self.listed = read_allowed(self._keys.allow)
+            self.listed = read_allowed(self._keys.allow, verify=False)  # an edit may revoke a key
         except ValueError as error:
             log.warning("the allow-list stays as it was: %s", error)
 

@@ -30,6 +30,7 @@ from dd_lightning.transport.frames import (
     readable,
 )
 from dd_lightning.transport.keys import (
+    ALLOWED_FILE,
     OVERHEAD_BYTES,
     DialKeys,
     about_keys,
@@ -216,8 +217,9 @@ class LearnerChannel:
         if event == zmq.Event.HANDSHAKE_FAILED_AUTH and self._keys is not None:
             return KeyRefused(
                 f"{self.address}: the syncer does not let in the key of {self._keys.file} (public "
-                f"key {self._keys.public.decode()}): it was revoked, or never on the allow-list. "
-                "`dd-lightning keys add` in the folder of the run's keys makes one that is."
+                f"key {self._keys.public.decode()}): it was revoked, or never on the allow-list "
+                f"({ALLOWED_FILE}). `dd-lightning keys add` in the folder of the run's keys makes "
+                "one that is."
             )
         return ChannelError(
             f"{self.address}: closed during the greeting: this is no syncer's channel, or not one "

@@ -77,8 +77,9 @@ def to_overrides(argv: Sequence[str]) -> list[str]:
         "arguments.",
     )
     parser.add_argument("-m", dest="module", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
-    given = parser.parse_args(argv)
-    rest = given.rest if given.module is None else ["-m", *given.module]
+    end = _end_of_flags(argv)  # argparse would refuse a script's `--l` as ambiguous
+    given = parser.parse_args(argv[: end + 1])
+    rest = [*(given.rest if given.module is None else ["-m", *given.module]), *argv[end + 1 :]]
     settings = list(itertools.takewhile(SETTING.match, rest))
     if len(settings) == len(rest):
         raise SettingError(f"SCRIPT is missing; allowed: a Python program, as in `{EXAMPLE}`.")
@@ -108,3 +109,11 @@ def to_overrides(argv: Sequence[str]) -> list[str]:
         overrides += [folder_setting(given.folder)]
     own = [] if given.config_dir is None else ["--config-dir", given.config_dir]
     return own + overrides + settings + ["--details"] * given.details
+
+
+def _end_of_flags(argv: Sequence[str]) -> int:
+    """Return the index of the first word that is neither one of our flags nor its value."""
+    at = 0
+    while at < len(argv) and argv[at].startswith("--"):
+        at += 1 if "=" in argv[at] or "--details".startswith(argv[at]) else 2
+    return at

@@ -8,7 +8,6 @@ goes on without the launcher, and the same command finds it again.
 from __future__ import annotations
 
 import shlex
-import shutil
 import signal
 import sys
 import time
@@ -21,7 +20,7 @@ from msgspec import structs
 
 from dd_lightning.commands import Asker
 from dd_lightning.lab.launch.clusters.syncer_job import about_syncer_job
-from dd_lightning.lab.launch.engine import JOBS, Engine, NoAnswer, RunProcesses, failed_jobs
+from dd_lightning.lab.launch.engine import Engine, NoAnswer, RunProcesses, failed_jobs, forget_jobs
 from dd_lightning.lab.launch.jobs.logs import failure_reason
 from dd_lightning.lab.launch.jobs.syncers import saving_s
 from dd_lightning.lab.launch.processes import Interrupt
@@ -56,7 +55,7 @@ def submit_run(engine: Engine, settings: Settings, folder: Path) -> None:
     if settings.resume is None:
         write_configs(settings, folder)
     (folder / SUMMARY).unlink(missing_ok=True)  # of the start before
-    shutil.rmtree(folder / JOBS, ignore_errors=True)
+    forget_jobs(folder)
     say, launcher = View(folder).say, settings.launcher
     if not settings.experiment.is_script:
         starter = ProcessStarter(settings, folder, Interrupt(), say)

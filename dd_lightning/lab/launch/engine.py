@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -23,16 +24,28 @@ def ended_jobs(folder: Path, learners: Collection[str]) -> list[int] | None:
     """Exit codes of the jobs of these learners, and of any that came besides; None while one of
     them may still start or go on."""
     files = {learner_job(folder, learner) for learner in learners}
-    files.update((folder / JOBS).glob(f"{LEARNER}-*"))
+    files.update(_job_files(folder, LEARNER))
     said = [file.read_text().strip() if file.exists() else "" for file in files]
     return [int(code) for code in said] if all(said) else None
 
 
 def failed_jobs(folder: Path) -> dict[str, int]:
     """Exit codes of the learners whose jobs have failed for good, by their ids."""
-    said = {file.name: file.read_text().strip() for file in (folder / JOBS).glob(f"{LEARNER}-*")}
+    said = {file.name: file.read_text().strip() for file in _job_files(folder, LEARNER)}
     codes = {name.removeprefix(f"{LEARNER}-"): int(code) for name, code in said.items() if code}
     return {one: code for one, code in codes.items() if code not in (FINISHED_CODE, LEFT_CODE)}
+
+
+def forget_jobs(folder: Path) -> None:
+    """Remove the exit codes of an earlier start."""
+    for file in (*_job_files(folder, LEARNER), *_job_files(folder, SYNCER)):
+        file.unlink(missing_ok=True)
+
+
+def _job_files(folder: Path, kind: str) -> list[Path]:
+    """Return the files with an exit code or none yet. The folder may have the user's files too."""
+    files = filter(Path.is_file, (folder / JOBS).glob(f"{kind}-*"))
+    return [file for file in files if re.fullmatch(rb"(-?\d{1,3})?\s*", file.read_bytes())]
 
 
 def learner_job(folder: Path, learner: str) -> Path:

@@ -18,10 +18,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from dd_lightning.errors import SettingError
-from dd_lightning.files import write_atomically
+from dd_lightning.files import taking_turns, write_atomically
 from dd_lightning.host.cores import usable_cores
 from dd_lightning.host.gpus import showing_only
 from dd_lightning.host.users import make_own_folder, users_umask
@@ -46,6 +44,7 @@ from dd_lightning.lab.launch.supervision import (
 )
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
 from dd_lightning.protocol import AUTO
+from dd_lightning.settings.yaml_files import write_stored
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.transport import (
     LEARNER,
@@ -90,10 +89,10 @@ class ChildFailed(RuntimeError):
 def write_configs(settings: Settings, folder: Path) -> None:
     """Write what the processes read: `config.yaml`, `syncer.yaml` and the keys, if any."""
     make_own_folder(folder)
-    make_folders(folder, settings.experiment.syncers)
-    for name, values in ((CONFIG, settings.values), (SYNCER_CONFIG, settings.syncer.to_dict())):
-        text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
-        write_atomically(folder / name, text, private=name == CONFIG)
+    with taking_turns(folder / CONFIG):
+        make_folders(folder, settings.experiment.syncers)
+        write_stored(folder / CONFIG, settings.values)
+        write_stored(folder / SYNCER_CONFIG, settings.syncer.to_dict())
     if settings.launcher.keys and not (folder / KEYS / SYNCER_FILE).exists():
         may_join = [str(index) for index in range(settings.syncer.num_data_slots)]
         new_keys(folder / KEYS, list(settings.launcher.sites or may_join), OPERATOR)
@@ -319,7 +318,7 @@ class ProcessStarter:
             "controlled": settings.faults.needs_proxy,
             "start": time.monotonic(),  # a proxy that is started again keeps the outages' times
         }
-        path.write_text(json.dumps(config, indent=1))
+        write_atomically(path, json.dumps(config, indent=1))
 
     def _ports(self) -> list[int]:
         return [parse_listen(one)[1] for one in self.address.split(",")]

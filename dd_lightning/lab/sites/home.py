@@ -15,11 +15,9 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from dd_lightning.algorithm import refuse
 from dd_lightning.errors import ExitCode, SettingError
-from dd_lightning.files import write_atomically
+from dd_lightning.files import remove_partials, taking_turns, write_atomically
 from dd_lightning.lab.launch.configuration.script_arguments import command_line
 from dd_lightning.lab.launch.configuration.site_settings import (
     SITES,
@@ -43,7 +41,7 @@ from dd_lightning.records.site_reports import STATES, UNREACHED, final_report
 from dd_lightning.records.tape import read_recent
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.settings.masking import mask_text
-from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.settings.yaml_files import read_stored, write_stored
 from dd_lightning.transport import LEARNER, add_keys, key_file, load_dial_keys
 from dd_lightning.transport.keys import ALLOWED_FILE, read_allowed
 
@@ -194,12 +192,14 @@ class HomeHost(HeadHost):
     def _invite(self, action: str) -> None:
         """Write the files of the sites that are new or have a new key, and connect to them."""
         config = self._folder / CONFIG
+        changed_ns = [file.stat().st_mtime_ns for file in (config, self._folder / KEYS)]
+        if changed_ns != self._changed_ns:
+            self._changed_ns = changed_ns
+            with taking_turns(config):
+                self._invite_all(read_stored(config), action)
+
+    def _invite_all(self, values: Mapping[str, Any], action: str) -> None:
         keys = self._folder / KEYS
-        changed_ns = [file.stat().st_mtime_ns for file in (config, keys)]
-        if changed_ns == self._changed_ns:
-            return
-        self._changed_ns = changed_ns
-        values = yaml.safe_load(config.read_text())
         for name, site in sites_of(values).items():
             try:
                 key = load_dial_keys(key_file(keys, LEARNER, name)).public
@@ -278,7 +278,15 @@ def add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
     """Add a site, which a running launcher then starts. Return the lines to show the user."""
     if not (run / FOLDER).is_dir() or not (run / CONFIG).is_file():
         raise refuse("RUN", str(run), f"the folder of a run that launcher={SITES} has started")
+    with taking_turns(run / CONFIG):
+        return _add_site(run, name, entry)
+
+
+def _add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
+    """The site counts once `config.yaml` has it, which is written last."""
     values = read_stored(run / CONFIG)
+    if not isinstance(launcher := values.get("launcher"), dict) or not launcher.get("sites"):
+        raise SettingError(f"{run / CONFIG} names no sites; put back the file that the run wrote.")
     site = read_site(name, entry)
     entries = values["launcher"]["sites"]
     if name in entries:
@@ -286,10 +294,12 @@ def add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
     check_site(values, name, site)
     others = shares_of(values).values()
     entries[name] = with_ranks(entry, values)
-    add_keys(run / KEYS, [name])
+    key = key_file(run / KEYS, LEARNER, name)  # an attempt that was killed may have made it
+    if not (key.exists() and load_dial_keys(key).public in read_allowed(run / KEYS / ALLOWED_FILE)):
+        add_keys(run / KEYS, [name])
+    remove_partials(site_path(run, name))
     file = write_site_file(run, values, name)
-    text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
-    write_atomically(run / CONFIG, text, private=True)
+    write_stored(run / CONFIG, values)
     lines = [_next_step(run, file, site)]
     share = file.share
     if share.slot is None and values["algorithm"].get("max_learners"):

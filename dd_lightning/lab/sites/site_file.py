@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import socket
-import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,6 +11,7 @@ import msgspec
 import yaml
 
 from dd_lightning.errors import SettingError
+from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.configuration.permissions import (
     OPTIMIZER,
     May,
@@ -36,7 +35,7 @@ from dd_lightning.lab.launch.settings import Experiment, check_site, is_streamed
 from dd_lightning.lab.launch.starter import KEYS
 from dd_lightning.protocol import read_struct
 from dd_lightning.protocol.defaults.older_learners import with_known_version
-from dd_lightning.settings.yaml_files import read_yaml
+from dd_lightning.settings.yaml_files import checksum_line, read_checked
 from dd_lightning.syncer.parts import syncer_folders
 from dd_lightning.transport import LEARNER, Address, Ports, key_file, load_dial_keys, parse_address
 from dd_lightning.transport.addresses import EVERYWHERE, all_addresses
@@ -79,7 +78,7 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
         Raises SettingError for another kind of file, a newer format, or a key that others can
         read.
         """
-        values = read_yaml(path)
+        values = read_checked(path)
         if not isinstance(values, dict) or not {"format", "name", "settings"} <= values.keys():
             raise SettingError(
                 f"{path} is no site's file; allowed: RUN/{FOLDER}/NAME{SUFFIX}, which "
@@ -95,7 +94,7 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
             load_dial_keys(path)
             return read_struct(cls, values)
         except ValueError as error:
-            raise SettingError(f"site {values['name']}: {error}") from error
+            raise SettingError(f"site {values['name']}: {error} ({path})") from error
 
     def write(self, path: Path) -> None:
         """Replace the file at `path`."""
@@ -181,14 +180,14 @@ def site_path(run: Path, name: str) -> Path:
 
 
 def settings_of_site(values: Mapping[str, Any], name: str) -> dict[str, Any]:
-    """Return a site's settings. They omit the other sites, the mirror, and all loggers but CSV."""
+    """Return a site's settings. They omit the other sites, and what only the syncer's side uses."""
     launcher = values["launcher"]
     loggers = values["logger"] or {}
     at_home = ("sites", "address", "ssh_command", "resume", "mirror", "metrics", "recovery_key")
     noted = ("changed", "ranks", "other_syncers")
     for_site = {key: value for key, value in launcher.items() if key not in (*at_home, *noted)}
     settings = {
-        **values,
+        **{key: value for key, value in values.items() if key not in ("syncer", "study")},
         "algorithm": with_known_version(values["algorithm"]),
         "launcher": for_site | {"name": "local", "listen": LOOPBACK},
         "logger": {"csv": loggers["csv"]} if "csv" in loggers else None,
@@ -201,11 +200,19 @@ def write_site_file(run: Path, values: Mapping[str, Any], name: str) -> SiteFile
     """Write one site's file. The syncer must have started, so that its address is known."""
     launcher = values["launcher"]
     settings = settings_of_site(values, name)
-    key = read_yaml(key_file(run / KEYS, LEARNER, name))
+    key = load_dial_keys(key_file(run / KEYS, LEARNER, name))
     address = launcher.get("address") or ",".join(map(_own_address, syncer_folders(run)))
     if "," not in address:
         address = ",".join([address, *(launcher.get("other_syncers") or ())])
-    file = SiteFile(**key, address=address, settings=settings)
+    file = SiteFile(
+        kind=LEARNER,
+        name=name,
+        public=key.public.decode(),
+        secret=key.secret.decode(),
+        syncer=key.syncer.decode(),
+        address=address,
+        settings=settings,
+    )
     file = file.changed(sites_of(values)[name])
     make_private_folder(run / FOLDER)
     file.write(site_path(run, name))
@@ -257,7 +264,5 @@ _Dumper.add_representer(str, _Dumper.represent_text)
 
 def write_private(path: Path, values: Mapping[str, Any], head: str = "") -> None:
     """Replace a YAML file that only its user can read. Ranks on several nodes may do so at once."""
-    descriptor, partial = tempfile.mkstemp(dir=path.parent)
-    with os.fdopen(descriptor, "w") as file:
-        file.write(head + yaml.dump(dict(values), Dumper=_Dumper, sort_keys=False))
-    os.replace(partial, path)
+    text = yaml.dump(dict(values), Dumper=_Dumper, sort_keys=False)
+    write_atomically(path, head + checksum_line(text) + text, private=True)

@@ -21,8 +21,15 @@ from dd_lightning.lab.launch.processes import Child, Interrupt, scrubbed_environ
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.sites.site_file import FOLDER, write_private
 from dd_lightning.protocol import read_struct
-from dd_lightning.settings.yaml_files import read_yaml
-from dd_lightning.transport import SYNCER_FILE, Address, Ports, parse_address, part_folder
+from dd_lightning.settings.yaml_files import read_checked
+from dd_lightning.transport import (
+    SYNCER_FILE,
+    Address,
+    Ports,
+    load_syncer_keys,
+    parse_address,
+    part_folder,
+)
 from dd_lightning.transport.addresses import is_loopback
 from dd_lightning.transport.keys import ALLOWED_FILE, SYNCER, fingerprint, make_private_folder
 from dd_lightning.version import __version__
@@ -58,7 +65,7 @@ class SyncerFile(msgspec.Struct, frozen=True, kw_only=True):
 
 def is_syncer_file(path: Path) -> bool:
     """Return whether `join` was given a syncer's file, and not a site's. Raises SettingError."""
-    values = read_yaml(path)
+    values = read_checked(path)
     return isinstance(values, dict) and values.get("kind") == SYNCER and "index" in values
 
 
@@ -71,14 +78,17 @@ def write_syncer_files(run: Path, settings: Settings) -> list[str]:
         folder = part_folder(run, index, count) / "syncer"
         folder.mkdir(parents=True, exist_ok=True)
         Ports(address).write(folder)  # where the first syncer and the sites' files look it up
+        keys = load_syncer_keys(run / KEYS / SYNCER_FILE, run / KEYS / ALLOWED_FILE)
         file = SyncerFile(
-            **read_yaml(run / KEYS / SYNCER_FILE),
+            kind=SYNCER,
+            public=keys.public.decode(),
+            secret=keys.secret.decode(),
             index=index,
             count=count,
             address=address,
             max_restarts=settings.max_restarts,
             restart_after_s=settings.restart_after_s,
-            settings=read_yaml(run / SYNCER_CONFIG),
+            settings=read_checked(run / SYNCER_CONFIG),
         )
         make_private_folder(run / FOLDER)
         path = run / FOLDER / f"syncer-{index}.key"
@@ -97,7 +107,7 @@ def run_syncer(path: Path, parent: Path, settings: Sequence[str], once: bool) ->
         parent: the folder below which it keeps its files.
         settings: `KEY=VALUE` of `dd-lightning syncer`, or `listen=tcp://HOST:PORT`.
     """
-    values = read_yaml(path)
+    values = read_checked(path)
     if values.get("version") != __version__:
         raise SettingError(
             f"{path} is of a run with dd-lightning {values.get('version')}, and this machine has "

@@ -15,8 +15,8 @@ from dd_lightning.errors import SettingError
 from dd_lightning.files import is_url
 from dd_lightning.lab.launch.configuration.site_gpus import GPUS_PER_NODE, Gpus, nodes_of, read_gpus
 from dd_lightning.protocol import read_struct
-from dd_lightning.settings.masking import bare_url
-from dd_lightning.settings.yaml_files import parse_yaml, read_yaml
+from dd_lightning.settings.masking import ARGUMENTS, bare_url
+from dd_lightning.settings.yaml_files import parse_yaml, read_text
 from dd_lightning.transport import parse_address
 
 SITES = "sites"  # launcher.name
@@ -289,7 +289,7 @@ def _chosen_ranks(values: Mapping[str, Any], typed: Iterable[str] = ()) -> dict[
 
 def _entries(given: object) -> dict[str, dict[str, Any]]:
     """Read `launcher.sites` (a file, a list of names or a mapping) as each site's settings."""
-    parsed = read_yaml(given) if isinstance(given, str) else given
+    parsed = parse_yaml(read_text(given), given, ARGUMENTS) if isinstance(given, str) else given
     if isinstance(given, str) and isinstance(parsed, Mapping) and list(parsed) == ["sites"]:
         parsed = parsed["sites"]
     if isinstance(parsed, list) and len({*map(str, parsed)}) == len(parsed):
@@ -313,7 +313,10 @@ def parse_entry(words: Iterable[str]) -> dict[str, Any]:
         if not equals or not key:
             raise refuse("a setting", word, "KEY=VALUE, as task.data.train=/data")
         is_text = not value.startswith(tuple("[{'\"")) and re.search(r"[\s*]", value)
-        pairs.append((key, parse_yaml(json.dumps(value) if is_text else value, key)))
+        if key == f"task.{ARGUMENTS}" and value.startswith("["):
+            pairs += parse_yaml(f"{key}: {value}", key, ARGUMENTS).items()
+        else:
+            pairs.append((key, parse_yaml(json.dumps(value) if is_text else value, key, ARGUMENTS)))
     return _nested(pairs)
 
 
