@@ -6,6 +6,8 @@ Lightning itself: the proxy, the command line and the protocol start without it.
 
 from __future__ import annotations
 
+import importlib
+import os
 from typing import Any
 
 import lazy_loader
@@ -31,6 +33,8 @@ find_moved_packages()
 find_moved_modules()
 add_old_names()
 register_strategy()
+if "DD_SYNCER" in os.environ:  # a learner, which may start its loader before it names the strategy
+    importlib.import_module("dd_lightning.learner")
 
 
 def __getattr__(name: str) -> Any:

@@ -25,7 +25,7 @@ stay: 0.0  # After the last learner has left, the syncer waits this long for new
 # If the transfer of a peer's optimizer state stalls for this long, another peer is asked.
 donor: 15.0
 resume: 120.0  # A resumed syncer waits this long for the first learner to return.
-shutdown: 3.0  # After SIGINT or SIGTERM, a process has this long to save its state and end.
+shutdown: 3.0  # After SIGINT or SIGTERM, a learner waits this long for its uploads, and a syncer has this long to end. Saving may take longer.
 store: 5.0  # One attempt to look up the syncer at its address may take this long.
 # If nobody trains, an unfinished run waits this long for its planned learners. `null` means
 # `launcher.queue_s`.

@@ -235,7 +235,7 @@ def check_syncers(target: str | None, key: str | None, timeout_s: float) -> str:
         finally:
             channel.close()
         texts.append(
-            f"{address}, {'encrypted' if keys else 'not encrypted'}, round trip "
+            f"{address}, {'encrypted' if found.key_fingerprint else 'not encrypted'}, round trip "
             f"{1000 * round_trip_s:.1f} ms, upload {mbit_s:,.0f} Mbit/s on one connection"
         )
     return "; ".join(texts)

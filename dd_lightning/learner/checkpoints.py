@@ -13,27 +13,32 @@ import io
 import logging
 import os
 import random
+import re
 import shutil
 import uuid
 import warnings
 import zipfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from pickle import UnpicklingError, dump
+from pickle import dump
 from typing import Any
 
 import numpy as np
 import torch
 
 from dd_lightning.algorithm import canonical_name
+from dd_lightning.checksums import is_sound
 from dd_lightning.errors import SettingError
-from dd_lightning.files import PARTIAL, replacing
+from dd_lightning.files import PARTIAL, naming_errors, remove_partials, replacing, sync_folder
 from dd_lightning.learner.errors import CheckpointRefused
 
 log = logging.getLogger(__name__)
 META = "meta.pt"  # Lightning's: all but weights and optimizer state
 TABLE = ".metadata"  # torch's: where each shard lies
 SHARDS = "shards-"  # begins the name of the folder into which one save has written
+OF_A_SAVE = re.compile(rf"{SHARDS}[0-9a-f]{{12}}|__\d+_\d+\.distcp")  # the second is torch's name
+UNFINISHED = re.compile(rf".+\.ckpt\.[0-9a-f]{{1,8}}{re.escape(PARTIAL)}")  # up to 0.9.0, a pid
+BEFORE_ZIP = b"\x80\x02\x8a\x0a"  # begins a file in torch's first format, which has no checksums
 CHECKPOINT_KEY = "decoupled_diloco"
 ALL_LOADED = "_CheckpointConnector.resume_end"  # Lightning's barrier: all but the random states
 RNG_OF_RANKS = "rng_of_ranks"  # random states of the ranks after the first
@@ -111,19 +116,48 @@ def is_distributed(path: Any) -> bool:
     return (Path(path) / META).is_file()
 
 
-def has_every_part(folder: Path) -> bool:
-    """Whether the files of all ranks are there, as long as their table says."""
+def _parts(folder: Path) -> list[Any] | None:
+    """Return where each tensor of a distributed checkpoint lies; None for a damaged table."""
     from torch.distributed.checkpoint import FileSystemReader
 
     try:
-        table = FileSystemReader(folder).read_metadata().storage_data
-        ends: dict[str, int] = {}
-        for part in table.values():
-            end = part.offset + part.length
-            ends[part.relative_path] = max(end, ends.get(part.relative_path, 0))
-        return all((folder / name).stat().st_size >= end for name, end in ends.items())
-    except (OSError, EOFError, ValueError, AttributeError, UnpicklingError):
-        return False  # torn: whichever part of it cannot be read
+        return list(FileSystemReader(folder).read_metadata().storage_data.values())
+    except PermissionError:
+        raise
+    except Exception:  # a damaged pickle raises almost any kind
+        return None
+
+
+def has_every_part(folder: Path) -> bool:
+    """Whether the files of all ranks are there, and each tensor in them matches its checksum."""
+    parts = _parts(folder)
+    return parts is not None and all(_is_sound_part(folder, part) for part in parts)
+
+
+def _is_sound_part(folder: Path, part: Any) -> bool:
+    """torch writes each part with `torch.save`, unless an extension has transformed it."""
+    try:
+        with open(folder / part.relative_path, "rb") as file:
+            file.seek(part.offset)
+            data = file.read(part.length)
+        if len(data) < part.length or getattr(part, "transform_descriptors", None):
+            return len(data) == part.length
+        with zipfile.ZipFile(io.BytesIO(data)) as archive:
+            has_checksums = any(record.CRC for record in archive.infolist())
+            return not has_checksums or archive.testzip() is None
+    except PermissionError:
+        raise
+    except Exception:  # as above, and so does a damaged header of the archive
+        return False
+
+
+def write_file(checkpoint: Any, path: Path) -> None:
+    """Save one file, which appears whole and on the disk. Raises OSError; leaves nothing then."""
+    with naming_errors(path, path.parent):
+        path.parent.mkdir(parents=True, exist_ok=True)
+    remove_partials(path)
+    with replacing(path) as file:
+        torch.save(checkpoint, file)
 
 
 @contextlib.contextmanager
@@ -136,36 +170,76 @@ def replaced(path: Path, leads: bool, broadcast: Callable[[str], str]) -> Iterat
 
     Every rank calls it; `leads` on one of them. If a rank cannot write, all raise its error.
     """
-    from torch.distributed.checkpoint import CheckpointException, FileSystemReader
+    from torch.distributed.checkpoint import CheckpointException
 
-    if leads and (path.is_symlink() or path.is_file()):
+    name = uuid.uuid4().hex[:12]
+    former = None  # a file of this name, which stays beside the folder until that is whole
+    if leads and path.is_symlink():
         path.unlink()
-    new = path / broadcast(f"{SHARDS}{uuid.uuid4().hex[:12]}")
+    elif leads and path.is_file():
+        former = path.rename(path.with_stem(f"{path.stem}-{name}"))
+    elif leads:
+        tidy(path)
+    new = path / broadcast(f"{SHARDS}{name}")
     try:
         yield new
     except CheckpointException as error:  # a BaseException, which no ordinary handler would see
         first, _ = error.failures[min(error.failures)]
         raise first from error
-    if not leads:
-        return
+    if leads:
+        _point_at(new)
+        tidy(path)
+    if former is not None:
+        former.unlink()
+
+
+def _point_at(new: Path) -> None:
+    """Make the shards in `new` those of the checkpoint around it. `tidy` can finish this."""
+    from torch.distributed.checkpoint import FileSystemReader
+
+    path = new.parent
     table = FileSystemReader(new).read_metadata()
     table.storage_data = {
         index: dataclasses.replace(part, relative_path=f"{new.name}/{part.relative_path}")
         for index, part in table.storage_data.items()
     }
+    for written in (new / META, new):  # torch has forced the shards and their table to the disk
+        sync_folder(written)
     with replacing(path / TABLE, before_rename=lambda: remove(path / META)) as file:
         dump(table, file)  # as torch writes it
     (new / META).rename(path / META)
-    for old in {*path.glob(f"{SHARDS}*"), *path.glob("*.distcp")} - {new}:
-        remove(old)
+    for folder in (path, path.parent):
+        sync_folder(folder)
+
+
+def tidy(path: Path) -> None:
+    """Finish a killed save of a distributed checkpoint if it was whole, and delete unused shards.
+
+    Nobody else may be writing the checkpoint.
+    """
+    saves = [entry for entry in path.glob("*") if OF_A_SAVE.fullmatch(entry.name)]
+    for new in saves:
+        if not (path / META).exists() and (new / META).exists() and whole(new):
+            _point_at(new)
+    parts = _parts(path) if saves and (path / TABLE).exists() else []
+    used = {Path(part.relative_path).parts[0] for part in parts or ()}
+    if not saves or parts is None or not used <= {entry.name for entry in saves}:
+        return  # without a sound table, nobody knows which are unused
+    remove_partials(path / TABLE)
+    for entry in saves:
+        if entry.name not in used and (used or entry.is_dir()):
+            remove(entry)
+    if not any(path.iterdir()):
+        path.rmdir()
 
 
 def remove_unfinished(folder: Path) -> None:
-    """Delete the checkpoints that a killed process had only begun."""
-    begun = {one.parent for one in folder.glob(f"*.ckpt/{SHARDS}*")}
-    for left in (*folder.glob(f"*.ckpt*{PARTIAL}"), *begun):
-        if left not in begun or not (left / TABLE).exists():
-            remove(left)
+    """Delete what a killed process has left of the checkpoints that it had only begun."""
+    for entry in list(folder.glob("*.ckpt*")):
+        if UNFINISHED.fullmatch(entry.name):
+            remove(entry)
+        elif entry.suffix == ".ckpt" and entry.is_dir() and not entry.is_symlink():
+            tidy(entry)
 
 
 def remove(path: Path) -> None:
@@ -238,11 +312,29 @@ def whole(path: Path) -> bool:
     """
     if path.is_dir():
         return has_every_part(path) and whole(path / META)
-    try:
-        with zipfile.ZipFile(path) as file:
-            return file.testzip() is None
-    except (OSError, zipfile.BadZipFile, EOFError, UnpicklingError):
-        return False
+    if is_sound(path):
+        return True
+    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+        return file.read(len(BEFORE_ZIP)) == BEFORE_ZIP
+    return False
+
+
+def require_whole(path: Any) -> None:
+    """Verify a local checkpoint. A URL, an open file or a missing path is left to its reader.
+
+    Raises:
+        CheckpointRefused: it is damaged.
+    """
+    if isinstance(path, str | os.PathLike) and Path(path).exists() and not whole(Path(path)):
+        raise damaged(path)
+
+
+def damaged(path: Any) -> CheckpointRefused:
+    """Return the error for a checkpoint that is not whole."""
+    return CheckpointRefused(
+        f"The checkpoint {path} is damaged or incomplete. Load another one, or start this learner "
+        "without one: it then gets the weights from its run."
+    )
 
 
 def newest_whole(folder: Path) -> Path | None:
@@ -253,12 +345,22 @@ def newest_whole(folder: Path) -> Path | None:
     """
     present = filter(Path.exists, folder.glob("*.ckpt"))  # a kill can leave a link to nothing
     found = sorted(present, key=lambda path: path.stat().st_mtime_ns, reverse=True)
-    for number, path in enumerate(found):
-        if whole(path):
-            return path
-        left = "the one before it" if number + 1 < len(found) else "no other: it starts without one"
+    return first_whole(found, whole)
+
+
+def first_whole(paths: Iterable[Path], is_whole: Callable[[Path], bool]) -> Path | None:
+    """Return the first of these checkpoints that is whole, and warn of those before it."""
+    passed_over = []
+    taken = None
+    for path in paths:
+        if is_whole(path):
+            taken = path
+            break
+        passed_over.append(path)
+    left = "no other: it starts without one" if taken is None else f"the one before it, {taken}"
+    for path in passed_over:
         log.warning("checkpoint %s cannot be read (torn?); this learner takes %s", path, left)
-    return None
+    return taken
 
 
 def take_out(checkpoint: dict[str, Any], learner: str) -> dict[str, Any]:

@@ -23,8 +23,14 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from dd_lightning.errors import SettingError
-from dd_lightning.files import PARTIAL, local_path, replacing
-from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, META, replaced
+from dd_lightning.files import local_path
+from dd_lightning.learner.checkpoints import (
+    CHECKPOINT_KEY,
+    META,
+    remove_unfinished,
+    replaced,
+    write_file,
+)
 from dd_lightning.learner.folders import folder_name
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.learner import Learner
@@ -114,11 +120,8 @@ def put_together(value: Any, copies: Mapping[Place, Tensor]) -> Any:
 
 def write_whole(checkpoint: Any, path: Path) -> None:
     """In one rename, after everything is on the disk. Raises OSError; leaves nothing then."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    for left in path.parent.glob(f"*{PARTIAL}"):  # by a process that was killed
-        left.unlink(missing_ok=True)
-    with replacing(path) as file:
-        torch.save(checkpoint, file)
+    remove_unfinished(path.parent)
+    write_file(checkpoint, path)
 
 
 def cut_path(root: Path, learner: str, cut: str) -> Path:
@@ -164,11 +167,13 @@ class ShardFiles:
         states = {"state_dict": checkpoint.pop("state_dict")}
         for index, state in enumerate(checkpoint.pop("optimizer_states", [])):
             states[f"optimizer_{index}"] = state
+        if self._group.leads:
+            remove_unfinished(path.parent)
         with replaced(path, self._group.leads, self._broadcast) as folder:
             writer = dcp.FileSystemWriter(folder, per_thread_copy_ahead=0)  # else it opens GPU 0
             dcp.save(states, storage_writer=writer, process_group=self._own)
             if self._group.leads:
-                write_whole(checkpoint, folder / META)
+                write_file(checkpoint, folder / META)
 
     def _broadcast(self, name: str) -> str:
         """Return rank 0's name, which is as long as every rank's."""

@@ -9,25 +9,29 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import logging
 import os
 import re
 import shutil
 import threading
 import warnings
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
-from dd_lightning.files import is_url, replacing
+from dd_lightning.files import is_url, remove_partials, replacing, write_atomically
 from dd_lightning.host.locks import try_lock
 from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.data.slots import ask_run
+from dd_lightning.learner.errors import CheckpointRefused
 from dd_lightning.learner.options import Options
 
 log = logging.getLogger(__name__)
 
 MARKS = ".learners"  # NAME.txt for a file, and .txt for the folder itself
+HEADER = "mark 2, checksum "  # begins its first line, which the marks up to 0.9.0 lack
 OLD_MARK = "learner.txt"  # of a folder, up to 0.5.0
 LAST = "last.ckpt"  # in a folder of checkpoints, its owner writes it without a mark
 MOST_RUNS = 16  # in a mark; an earlier run may be resumed after a new one was started by mistake
@@ -241,19 +245,22 @@ class Places:
     def _pass_on(self, path: Path, is_first: bool) -> None:
         """Begin this learner's place with the file that the run's first learner found at the path.
 
-        What an earlier run has left in that place is kept as NAME.earlier.
+        What an earlier run has left in that place is kept as NAME.earlier, or NAME.earlier-2.
         """
         found = _mark(path.parent, path.name).with_suffix(".found")
         own = path.parent / self._own / path.name
         if is_first:
-            found.write_text(_stamp(path))
+            write_atomically(found, _stamp(path))
             return
         try:
             if own.is_file() and _stamp(own) != _stamp(path):
-                own.replace(f"{own}.earlier")
-            is_untouched = found.exists() and found.read_text() == _stamp(path)
+                numbered = (f"{own}.earlier-{number}" for number in itertools.count(2))
+                names = itertools.chain([f"{own}.earlier"], numbered)
+                own.rename(next(name for name in names if not os.path.lexists(name)))
+            is_untouched = found.exists() and found.read_text(errors="replace") == _stamp(path)
             if is_untouched and _stamp(own) != _stamp(path):
                 own.parent.mkdir(exist_ok=True)
+                remove_partials(own)
                 with path.open("rb") as source, replacing(own) as copy:
                     shutil.copyfileobj(source, copy)
                 shutil.copystat(path, own)
@@ -290,10 +297,10 @@ def _mark(folder: Path, name: str) -> Path:
 
 def _read(folder: Path, name: str) -> Runs:
     """Read a mark. Each line has a run's id and its writers, with tabs between them."""
-    text = ""
-    for mark in (_mark(folder, name), *([] if name else [folder / OLD_MARK])):
+    text = _verified(_mark(folder, name))
+    if not text and not name:
         with contextlib.suppress(OSError, UnicodeError):
-            text = text or mark.read_text()
+            text = (folder / OLD_MARK).read_text()
     if "\n" in text or not text:
         lines = (line.split("\t") for line in text.splitlines())
         return {run: writers for run, *writers in lines if writers}
@@ -303,21 +310,48 @@ def _read(folder: Path, name: str) -> Runs:
     return {"": list(dict.fromkeys([f"learner-{folder_name(text)}", *others]))}  # as 0.5.0 wrote it
 
 
+def _verified(mark: Path) -> str:
+    """Return a mark's text without its header; "" if there is no mark.
+
+    Raises:
+        CheckpointRefused: it is damaged, so a learner might overwrite the files of another.
+    """
+    try:
+        text = mark.read_text(errors="replace")
+    except OSError:
+        return ""
+    first, _, rest = text.partition("\n")
+    if not (HEADER.startswith(text) or first.startswith(HEADER)):
+        return text
+    if not rest or first != _header(rest):
+        raise CheckpointRefused(
+            f"{mark} is damaged. It says which learner owns which files in {mark.parents[1]}. "
+            "Delete it, and first start the learner that has no folder learner-ID there."
+        )
+    return rest
+
+
+def _header(text: str) -> str:
+    return f"{HEADER}{zlib.crc32(text.encode()):08x}"
+
+
 @contextlib.contextmanager
 def _changing(folder: Path, name: str) -> Iterator[Runs]:
-    with _locked(_mark(folder, name)) as file:
+    mark = _mark(folder, name)
+    with _locked(mark):
         runs = _read(folder, name)
         yield runs
         lines = ["\t".join([run, *writers]) + "\n" for run, writers in runs.items()]
-        file.writelines(lines[-MOST_RUNS:])
-        file.truncate()
+        text = "".join(lines[-MOST_RUNS:])
+        if text != _verified(mark):
+            write_atomically(mark, f"{_header(text)}\n{text}")
 
 
 @contextlib.contextmanager
-def _locked(mark: Path) -> Iterator[IO[str]]:
-    """Open a mark for one learner at a time, if the file system has locks."""
+def _locked(mark: Path) -> Iterator[None]:
+    """Let one learner at a time change a mark, if the file system has locks."""
     mark.parent.mkdir(parents=True, exist_ok=True)
-    with open(os.open(mark, os.O_RDWR | os.O_CREAT, 0o666), "r+") as file:
+    with open(f"{mark}.lock", "a") as file:
         with contextlib.suppress(OSError):
             try_lock(file, LOCK_S, poll_s=0.01)
-        yield file
+        yield

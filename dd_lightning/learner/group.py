@@ -1,7 +1,7 @@
 """The ranks of one learner: what they agree on at a boundary, and what rank 0 has the others do.
 
 Rank 0 alone talks to the syncer. The others obey its orders in `sections`, which open and close on
-every rank alike. All collectives are issued by the training thread.
+every rank alike. All collectives are issued by the training thread, or while that thread waits.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import itertools
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -23,16 +24,16 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from dd_lightning.errors import SettingError
-from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.errors import CannotTakePart, CheckpointRefused
 from dd_lightning.learner.process.interfaces import gloo_group
 from dd_lightning.learner.process.stopping import SignalStop
 
 MOST_ERROR_BYTES = 4000
 KNOWN_S = 2.0  # how long rank 0 waits until the others know its error
-PATIENCE_S = 60.0  # of ranks without a timeout of their own, before they hear from rank 0
+PATIENCE_S = 5.0  # at most, before ranks that wait hear from rank 0
 _RAISED = {
     kind.__name__: kind
-    for kind in (CannotTakePart, ConnectionError, InterruptedError, TimeoutError)
+    for kind in (CannotTakePart, CheckpointRefused, ConnectionError, InterruptedError, TimeoutError)
 }
 
 
@@ -87,11 +88,26 @@ def _integers(numbers: Sequence[int]) -> Tensor:
 T = TypeVar("T")
 
 
+_BEFORE_JOINING: weakref.WeakKeyDictionary[Any, Group] = weakref.WeakKeyDictionary()  # by world
+
+
 def of_rank_zero(compute: Callable[[], T], kind: type[T]) -> T:
-    """What rank 0 computes or raises, on all ranks. For the time before a learner has its Group."""
+    """What rank 0 computes or raises, on all ranks. For the time before a learner has its Group.
+
+    `compute` makes no collective. It may wait for longer than the process group's timeout, as for
+    a syncer that is still queued.
+    """
     if not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1:
         return compute()
-    return Group(None, SignalStop()).shared(compute, kind)
+    if dist.group.WORLD not in _BEFORE_JOINING:
+        _BEFORE_JOINING[dist.group.WORLD] = Group(None, SignalStop())
+    group = _BEFORE_JOINING[dist.group.WORLD]
+
+    def patiently() -> T:
+        with group.keeping_others_waiting():
+            return compute()
+
+    return group.shared(patiently, kind)
 
 
 def _connect_devices(module: nn.Module) -> None:
@@ -143,7 +159,7 @@ class Group:
         self._control = None if gloo else gloo_group(timeout)
         _TO_CLOSE.add(self)
         self._timeout, self._in_section = timeout, False
-        self._patience_s = PATIENCE_S if timeout is None else timeout.total_seconds() / 4
+        self._patience_s = min(PATIENCE_S, (timeout or timedelta.max).total_seconds() / 4)
         self._ordered_s = 0.0
         self._passes: list[dist.P2POp] = []  # sends and receives that have not begun
         self._is_at_once = False
@@ -203,6 +219,12 @@ class Group:
         self.follow(orders.append)
         return msgspec.msgpack.decode(orders[0].data, type=kind)
 
+    def wait_for_all(self) -> None:
+        """Wait until all ranks have come here, or one is gone. A rank that exits at SIGTERM must do
+        so, since srun, torchrun and Lightning then kill the others, of which one may be saving."""
+        with contextlib.suppress(RuntimeError, ValueError):  # the second: the group is destroyed
+            dist.all_reduce(_integers([0]), group=self._control)
+
     def another(self) -> dist.ProcessGroup:
         """A process group of the same ranks for another thread; every rank calls it."""
         return gloo_group(self._timeout)
@@ -252,6 +274,24 @@ class Group:
         take it for dead after the process group's timeout."""
         if self._in_section and time.monotonic() - self._ordered_s > self._patience_s:
             self.order(Op.WAIT)
+
+    @contextlib.contextmanager
+    def keeping_others_waiting(self) -> Iterator[None]:
+        """Call `still_waits` from a thread, during a block that makes no collective itself."""
+        is_over = threading.Event()
+
+        def repeat() -> None:
+            with contextlib.suppress(RuntimeError):  # a rank is gone, which the next order raises
+                while not is_over.wait(self._patience_s / 4):
+                    self.still_waits()
+
+        thread = threading.Thread(target=repeat, name="dd-lightning-ranks", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            is_over.set()
+            thread.join()
 
     # ------------------------------------------------------------------ the others
 
@@ -330,9 +370,13 @@ class Group:
     def flush(self) -> None:
         """To be called before what was received is used, and before any collective."""
         passes, self._passes = self._passes, []
-        for _, together in itertools.groupby(passes, lambda one: one.group):
-            for work in dist.batch_isend_irecv(list(together)):
-                work.wait()  # on an accelerator its stream waits, not this thread
+        for _, grouped in itertools.groupby(passes, lambda one: one.group):
+            together = list(grouped)
+            tensor = together[0].tensor
+            # NCCL runs a batch on the current GPU, which a plain loop need not have set.
+            with torch.cuda.device(tensor.device) if tensor.is_cuda else contextlib.nullcontext():
+                for work in dist.batch_isend_irecv(together):
+                    work.wait()  # on an accelerator its stream waits, not this thread
 
     def _pass(self, operation: Callable[..., Any], tensor: Tensor, rank: int) -> None:
         self._passes.append(dist.P2POp(operation, tensor, rank, self._path(tensor)))

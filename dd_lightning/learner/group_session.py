@@ -207,6 +207,9 @@ class FollowingSession:
     def finish(self, reason: str, withholds: bool = False) -> None:
         self._follow()
 
+    def await_uploads(self) -> None:
+        """Rank 0 makes them."""
+
     def close(self, reason: str) -> None:
         """There is nothing to leave."""
 

@@ -22,7 +22,6 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
-from dd_lightning.files import replacing
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import MOST_SKIPPED, MOST_WITHOUT_STEP, TrainerAdapter
 from dd_lightning.learner.announcement import log_remark
@@ -57,7 +56,7 @@ from dd_lightning.learner.loops.trainer_loops import FirstCallback, TrainerLoops
 from dd_lightning.learner.loops.trainer_schedules import NEGATIVE_LENGTH, has_negative_length
 from dd_lightning.learner.options import Identity, Options
 from dd_lightning.learner.process import interrupts
-from dd_lightning.learner.process.stopping import LEFT_CODE, TrainerStop
+from dd_lightning.learner.process.stopping import LEFT_CODE, TrainerStop, relay_to_spawned_ranks
 from dd_lightning.learner.shards import local_part
 from dd_lightning.lightnings import PACKAGES
 from dd_lightning.protocol.messages import BY_STEPS
@@ -81,9 +80,7 @@ class StreamedCheckpointIO(TorchCheckpointIO):
         if "://" in str(path):  # a store for objects
             super().save_checkpoint(checkpoint, path, storage_options)
             return
-        Path(path).parent.mkdir(parents=True, exist_ok=True)
-        with replacing(path) as file:
-            torch.save(checkpoint, file)
+        checkpoints.write_file(checkpoint, Path(path))
 
 
 class LearnerHooks(Strategy):
@@ -209,6 +206,10 @@ class LearnerHooks(Strategy):
 
     # ------------------------------------------------------------------ beginning
 
+    def _configure_launcher(self) -> None:
+        super()._configure_launcher()
+        relay_to_spawned_ranks(self.launcher)
+
     def setup_environment(self) -> None:
         """Keep copies of the script from each other's logs, checkpoints and half-made data."""
         if type(self.checkpoint_io) is TorchCheckpointIO:  # not the user's choice
@@ -222,8 +223,7 @@ class LearnerHooks(Strategy):
         places = Places.begin(self.options) if takes_part else Places.of(self.options)
         if self.runtime is not None:  # it has no sockets
             places.ask_s = 0
-        if self.global_rank == 0:
-            trainer_folders.place_logs(self._trainer, places)
+        trainer_folders.place_logs(self._trainer, places)
         self._place_checkpoints()
         self._places_log_dir = bool(self._trainer.profiler.filename)  # any profiler reads it
         self._shared_data = SharedData(self.identity.syncer, self.options.prepare_data)
@@ -354,6 +354,7 @@ class LearnerHooks(Strategy):
             on_train_batch_start=lambda *_: self._start_before_hooks(),
             on_train_epoch_end=lambda *_: self._hand_in() if self._is_last_step else None,
             on_train_end=lambda *_: self._end_training(),
+            on_exception=lambda _, __, exception: self._depart(exception),
         )
         shards = None
         if learner.group is not None and self.restore_checkpoint_after_setup:
@@ -638,13 +639,21 @@ class LearnerHooks(Strategy):
         elif self._learner is not None and self._learner.counter is not None:
             self._learner.counter.has_stepped()  # the steps of a search do not count
 
+    def _depart(self, exception: BaseException) -> None:
+        """At SIGTERM, leave the run before any callback saves."""
+        if not isinstance(exception, SIGTERMException):
+            return
+        if exception.code is None:
+            # No scheduler restarts on exit code 0. Ranks that Lightning has started need that code
+            # all the same: it kills rank 0, which may be saving, when one of them fails.
+            exception.code = 0 if self._is_started_by_lightning else LEFT_CODE
+        if self._learner is not None:
+            self._learner._depart(exception)
+
     def on_exception(self, exception: BaseException) -> None:
         """Leave the run, and say why."""
         super().on_exception(exception)
-        # No scheduler restarts on exit code 0. Ranks that Lightning has started need that code all
-        # the same: it kills rank 0, which may be saving, when one of them fails.
-        if isinstance(exception, SIGTERMException):
-            exception.code = 0 if self._is_started_by_lightning else LEFT_CODE
+        self._depart(exception)  # a search of the `Tuner` has no callback of ours
         try:
             if isinstance(exception, SIGTERMException) and self._savers is None:  # it has trained
                 trainer_end.save_last(self._trainer)
@@ -734,6 +743,8 @@ class LearnerHooks(Strategy):
             weights_only = self.ckpt_weights_only
         if checkpoint_path != self._trainer.ckpt_path:  # for that one, rank 0 has decided
             checkpoint_path = Places.of(self.options).to_load(checkpoint_path)
+            if trainer_folders.reads_torch_files(self):
+                checkpoints.require_whole(checkpoint_path)
         if checkpoints.is_distributed(checkpoint_path) and not self.restore_checkpoint_after_setup:
             checkpoint = checkpoints.load_in_one(checkpoint_path, weights_only)
         else:

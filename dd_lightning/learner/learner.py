@@ -13,7 +13,7 @@ import contextlib
 import logging
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 
 import torch
 from torch import Tensor, nn
@@ -54,6 +54,7 @@ from dd_lightning.learner.process import interrupts
 from dd_lightning.learner.process.stopping import (
     LEFT_CODE,
     Terminated,
+    at_end_of_script,
     goodbye_after,
     quiet_on_sigterm,
 )
@@ -175,6 +176,7 @@ class Learner(Pacing):
         # A script's own loop shows only with its first batch where a restart has put its data.
         self._has_batches_to_count = not self.adapter.draws_batches
         self._cannot_join = ""  # the reason, in a copy or in a learner that was replaced
+        self._has_departed = False  # at SIGTERM, ahead of `leave`
         self._generation = 0  # of its connection, at the last step
         self._inner: InnerState | None = None  # from `start` on
         self._global: LastDownload | None = None  # from `finish` on
@@ -741,9 +743,16 @@ class Learner(Pacing):
             self._step_watch.skipped(self.adapter.most_skipped, self._scaler is not None)
         self._reset_after_reload()
         if self.adapter.must_exit():
-            error = Terminated(LEFT_CODE)
-            self.leave(error)
-            raise error
+            self._terminate()
+
+    def _terminate(self, error: SystemExit | None = None) -> NoReturn:
+        """Leave the run because of SIGTERM, and raise SystemExit. All ranks call it."""
+        error = error or Terminated(LEFT_CODE)
+        self._depart(error)
+        self.leave(error)
+        if (group := self.group) is not None:
+            at_end_of_script(lambda _: group.wait_for_all())
+        raise error
 
     def _count_and_exchange(self, session: Session, counter: StepCounter) -> None:
         has_batch = self.adapter.sees_every_batch or counter.in_the_middle
@@ -854,6 +863,19 @@ class Learner(Pacing):
                 raise
         self.leave(None if is_in_order else error)
 
+    def _depart(self, error: SystemExit) -> None:
+        """At SIGTERM, finish the uploads and say goodbye, but keep all that a checkpoint needs.
+
+        This comes before the save, which may take longer than the scheduler allows.
+        """
+        if self.session is None or self._has_departed:
+            return
+        self._has_departed = True
+        self.session.await_uploads()
+        reason = goodbye_after(error, is_group=self.group is not None)
+        if self._global is None or not self._global.goes_on:
+            self.session.close(reason)
+
     def leave(self, error: BaseException | None = None, says_goodbye: bool = True) -> None:
         """Leave the run and say why, within `timeouts.shutdown`; idempotent.
 
@@ -863,7 +885,9 @@ class Learner(Pacing):
         if session is None:
             return
         reason = "finished" if self.has_finished else "teardown"
-        if error is not None:
+        if self._has_departed:
+            self._has_departed = False
+        elif error is not None:
             reason = goodbye_after(error, is_group=self.group is not None)
         elif self.has_finished:
             remember_weights(self.adapter.options.identity, self._module, self.group)

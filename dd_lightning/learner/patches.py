@@ -142,9 +142,9 @@ PATCHES = (
         "learner/optimizers.py",
     ),
     Patch(
-        "Fabric's `rank_zero_first` and `convert_input`, and a loader's class",
+        "Fabric's `rank_zero_first`, `convert_input` and `checkpoint_io`, and a loader's class",
         OBJECT,
-        "Fabric has no hooks for downloads, forward passes and epochs.",
+        "Fabric has no hooks for downloads, forward passes and epochs, and no safe save.",
         "learner/loops/fabric.py",
     ),
     Patch(
@@ -166,10 +166,16 @@ PATCHES = (
         "learner/wrappers.py",
     ),
     Patch(
-        "`sys.excepthook`, and the handler of SIGTERM",
+        "`sys.excepthook`, the handlers of SIGTERM and SIGHUP, and the `launch` of spawned ranks",
         "once a learner trains",
         "The learner leaves its run in order.",
         "learner/process/stopping.py",
+    ),
+    Patch(
+        "`Process.start` of `multiprocessing`, and the signal handlers of a loader's workers",
+        "once `dd_lightning.learner` is imported, or from `import torch` on if `DD_SYNCER` is set",
+        "The workers outlive a SIGTERM to all processes, so that the learner can save.",
+        "learner/process/workers.py",
     ),
     Patch(
         "`sys.excepthook`",

@@ -30,10 +30,13 @@ from dd_lightning.learner.inner_state import InnerExchange, InnerState
 from dd_lightning.learner.state.other_state import OtherState
 from dd_lightning.learner.transfers import StateCopies
 from dd_lightning.protocol import (
+    ATTACHED,
     NOTHING_HELD,
     Checkpointed,
+    Fragment,
     JoinState,
     LearnerCore,
+    Released,
     SendInitial,
     SyncerConfig,
     Welcome,
@@ -401,6 +404,31 @@ class LearnerSession:
         if held != said:
             self._syncer.comm.call(self._syncer.link.finish, held, reason, self.now())
         return held
+
+    def await_uploads(self) -> None:
+        """Before a learner leaves at SIGTERM: wait up to `timeouts.shutdown` until the uploads that
+        it has begun are merged. Nothing is applied any more, so one rank may call it alone."""
+        if self._closed or not self._is_loaded:
+            return
+        unmerged = {
+            index: state.last_sent.header.key
+            for index, state in enumerate(self.core.fragments)
+            if state.last_sent is not None
+            and (state.arrived is None or state.arrived[0].round < state.last_sent.header.key)
+        }
+        comm = self._syncer.comm
+        deadline = self.now() + self.config.timeouts.shutdown
+        while unmerged and comm.link.phase == ATTACHED and self.now() < deadline:
+            try:
+                delivery = comm.next(SLICE_S)
+            except (CannotTakePart, RuntimeError):  # the checkpoint must still be written
+                return
+            message = None if delivery is None else delivery.message
+            if isinstance(message, Released | Welcome):
+                return
+            is_merge = isinstance(message, Fragment) and message.fragment in unmerged
+            if is_merge and message.round >= unmerged[message.fragment]:
+                del unmerged[message.fragment]
 
     def close(self, reason: str) -> None:
         """Leave: with a reason say goodbye; end the comm, within `timeouts.shutdown`."""

@@ -90,6 +90,33 @@ def test_what_a_run_is_told_to_slurm(cluster, tmp_path) -> None:
         time.sleep(0.2)
 
 
+SLOW_SAVER = """
+me={0}/learner-$DD_LEARNER
+save() {{
+  trap '' TERM; bash -c "$DD_RETURNS" && how=moved code=75 || how=left code=130
+  sleep 13; echo "saved and $how" >> $me; exit $code
+}}
+trap save TERM
+echo begin >> $me; while :; do sleep 0.1; done
+"""
+
+
+@pytest.mark.slow
+def test_a_learner_saves_for_longer_than_slurm_waits_for_a_job_that_it_ends(cluster, tmp_path):
+    """The cluster's KillWait is 10 s."""
+    engine = Slurm(tmp_path)
+    commands = [("bash", "-c", text.format(tmp_path)) for text in (HEAD, SLOW_SAVER)]
+    engine.submit(settings_of("learners=1"), RunProcesses(tmp_path, *commands))
+    learner = tmp_path / "learner-0"
+    said(learner, ["begin"])
+    array = cluster.run("squeue", "-h", f"--name={engine.names['learner']}", "-o", "%F")
+    cluster.run("scancel", "--batch", "--signal=USR1", array)  # as before the time limit
+    said(learner, ["begin", "saved and moved", "begin"])
+    engine.cancel()
+    said(learner, ["begin", "saved and moved", "begin", "saved and left"])
+    until_empty(engine)
+
+
 def test_what_slurm_refuses_is_told_and_nothing_is_left(cluster, tmp_path) -> None:
     settings = settings_of("++launcher.learner.partition=gpux")
     engine = Slurm(tmp_path)

@@ -151,7 +151,12 @@ def test_a_newer_state_is_refused_and_anothers_warned_of():
 
 def test_what_a_killed_learner_left_half_written_is_removed(tmp_path):
     (tmp_path / "epoch=1.ckpt.1.partial").write_bytes(b"half")
-    (tmp_path / "last.ckpt.partial").mkdir()
-    (tmp_path / "epoch=2.ckpt" / "shards-0").mkdir(parents=True)
+    (tmp_path / "last.ckpt.0123abcd.partial").write_bytes(b"half")
+    for name in ("epoch=2.ckpt", "mine.ckpt"):
+        (tmp_path / name / "shards-0123456789ab").mkdir(parents=True)
+    users = {"download.ckpt.partial", "mine.ckpt/notes.txt", "mine.ckpt/shards-list"}
+    for name in users:
+        (tmp_path / name).touch()
     own_checkpoint.remove_unfinished(tmp_path)
-    assert not list(tmp_path.iterdir())
+    left = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*")}
+    assert left == users | {"mine.ckpt"}

@@ -175,6 +175,7 @@ def _examine() -> Machine:
         Case("compile", compiles=True, skipped=_why_no_compiler(generation)),
         Case("kill", kills=True),
         Case("resume", kills=True, resumes=True),
+        Case("sigterm", kills=True, resumes=True, is_preempted=True),
     ]
     batch_size = batch_size_for(torch.device("cuda" if gpus else "cpu"))
     return Machine(_name_gpus(), versions, batch_size, cases)

@@ -7,13 +7,14 @@ it can know the other half only through merges.
 from __future__ import annotations
 
 import gc
+import multiprocessing
 import os
 import resource
 import signal
 import statistics
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
@@ -26,10 +27,13 @@ from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader, IterableDataset
 
 from dd_lightning.algorithm import MuonWithAdamW
 from dd_lightning.learner import DecoupledDiLoCoStrategy
 from dd_lightning.learner.shards import local_part
+from dd_lightning.own_trainer import own_trainer
+from dd_lightning.scheduler import RETURNS
 
 WORDS = 64
 WIDTH = 128
@@ -62,6 +66,7 @@ class Case:
     resumes: bool = False  # the killed learner has a checkpoint
     uses_muon: bool = False
     width: int = WIDTH
+    is_preempted: bool = False  # it is not killed: it and its loader's workers get SIGTERM
 
 
 @dataclass(slots=True)
@@ -125,6 +130,29 @@ class NextWord(pl.LightningModule):
             lr=1e-3,
             adamw_lr=1e-3,
         )
+
+
+class Batches(IterableDataset[Tensor]):
+    """An endless stream of batches of these words."""
+
+    def __init__(self, words: Tensor, size: int, seed: int) -> None:
+        self._words = words
+        self._size = size
+        self._seed = seed
+
+    def __iter__(self) -> Iterator[Tensor]:
+        generator = torch.Generator().manual_seed(self._seed)
+        while True:
+            yield self._words[torch.randint(len(self._words), (self._size,), generator=generator)]
+
+
+def _preempt() -> None:
+    """Signal this process and its loader's workers, as a scheduler or a shutdown does."""
+    os.environ[RETURNS] = "true"
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        for pid in (*(worker.pid for worker in multiprocessing.active_children()), os.getpid()):
+            assert pid is not None  # it runs
+            os.kill(pid, number)
 
 
 def _clock_of(device: torch.device) -> Callable[[], float]:
@@ -260,6 +288,9 @@ class Worker:
         def around_the_kill(trainer: pl.Trainer, *_: Any) -> None:
             if has_returned:
                 Path(RETURNED).touch()
+            elif self.case.is_preempted and self.learner == 1:
+                if trainer.global_step == KILLED_AT:
+                    _preempt()
             elif trainer.global_step == SAVED_AT and self.learner == 1 and self.case.resumes:
                 trainer.save_checkpoint(CHECKPOINT)
             elif trainer.global_step >= KILLED_AT and self.learner == 1:
@@ -272,6 +303,12 @@ class Worker:
         if self.case.kills:
             callbacks.append(pl.callbacks.LambdaCallback(on_train_batch_end=around_the_kill))
         checkpoint = CHECKPOINT if has_returned and self.case.resumes else None
+        if self.case.is_preempted and self.learner == 1:
+            saver = pl.callbacks.ModelCheckpoint(
+                "saved", save_last=True, every_n_train_steps=SAVED_AT
+            )
+            callbacks.append(saver)
+            checkpoint = "last" if has_returned else None
         self._fit_as_learner(syncer, STEPS, callbacks, checkpoint)
         record.has_compiled_codecs = "numba" in sys.modules
         return record
@@ -312,23 +349,19 @@ class Worker:
     ) -> None:
         gc.collect()  # the fit before must not count for this one's memory
         torch.manual_seed(0)
-        trainer = pl.Trainer(
+        trainer = own_trainer(
+            pl.Trainer,
             strategy=strategy,
             accelerator="cuda" if self.gpus else "cpu",
             devices=self.gpus or self.case.ranks,
             **self._precision(may_skip_steps=steps == STEPS),  # the exact fit counts its steps
             max_steps=steps,
             callbacks=callbacks,
-            logger=False,
-            enable_checkpointing=False,
-            enable_progress_bar=False,
-            enable_model_summary=False,
         )
         trainer.fit(NextWord(self.case), self._batches(torch.tensor(words)), ckpt_path=checkpoint)
 
-    def _batches(self, words: Tensor) -> Iterator[Tensor]:
-        generator = torch.Generator().manual_seed(2 * self.rank + self.learner)
+    def _batches(self, words: Tensor) -> Iterable[Tensor]:
         # A wider model gets a smaller batch, so that its step takes no more time or memory.
         size = max(WORDS, self.batch_size * WIDTH**2 // self.case.width**2)
-        while True:
-            yield words[torch.randint(len(words), (size,), generator=generator)]
+        batches = Batches(words, size, 2 * self.rank + self.learner)
+        return DataLoader(batches, None, num_workers=1) if self.case.is_preempted else iter(batches)

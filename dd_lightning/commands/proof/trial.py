@@ -22,6 +22,7 @@ import torch
 
 from dd_lightning.commands.proof.training import EXACT_EVERY, WIDTH, Case, Record, Worker
 from dd_lightning.commands.proof.verdict import MACHINES_FAULT
+from dd_lightning.errors import ExitCode
 from dd_lightning.syncer.command import main as run_syncer
 from dd_lightning.transport import free_pair
 
@@ -59,6 +60,7 @@ class Processes:
         self._deadline = time.monotonic() + timeout_s
         self._children: list[Child] = []
         self.doomed: Child | None = None  # the one that is to kill itself
+        self.doomed_code: int = -signal.SIGKILL
 
     def __enter__(self) -> Self:
         return self
@@ -103,7 +105,7 @@ class Processes:
         while not (found := condition()):
             for other in self._children:
                 code = other.process.exitcode
-                is_planned = other is self.doomed and code == -signal.SIGKILL
+                is_planned = other is self.doomed and code == self.doomed_code
                 if code is not None and not is_planned:
                     raise _crash_of(other)
             if time.monotonic() > self._deadline:
@@ -188,7 +190,9 @@ def _restart(
     worker: Worker, child: Child, syncer: str, processes: Processes
 ) -> tuple[Worker, Child]:
     processes.doomed = child
-    processes.wait(lambda: child.process.exitcode == -signal.SIGKILL, child)
+    if worker.case.is_preempted:
+        processes.doomed_code = ExitCode.MOVED
+    processes.wait(lambda: child.process.exitcode == processes.doomed_code, child)
     again = processes.start(f"{child.process.name}-again")
     processes.call(again, worker.default, syncer, True)
     return worker, again

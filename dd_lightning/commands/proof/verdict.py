@@ -7,7 +7,14 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
-from dd_lightning.commands.proof.training import EXACT_MERGES, SAVED_AT, WIDTH, Case, Record
+from dd_lightning.commands.proof.training import (
+    EXACT_MERGES,
+    KILLED_AT,
+    SAVED_AT,
+    WIDTH,
+    Case,
+    Record,
+)
 
 TOLERANCE = 1e-5  # above float32's rounding, and a hundredth of what one step moves a weight
 LEAST_GAIN = 0.8  # of the plain Trainer's; half of the words give at most 0.5
@@ -48,7 +55,10 @@ def faults(case: Case, records: Mapping[str, Sequence[Record]]) -> Iterator[str]
             yield f"learner {index // case.ranks} ends at loss {loss:.2f}, not near {plain:.2f}"
     if case.kills and not records["default"][-1].losses[0] < 0.99 * untrained:
         yield "the killed learner has come back without the run's weights"
-    if case.resumes and records["default"][-1].first_step != SAVED_AT:
+    first_step = records["default"][-1].first_step
+    if case.is_preempted and first_step < KILLED_AT:
+        yield "the learner has not saved at SIGTERM"
+    elif case.resumes and not case.is_preempted and first_step != SAVED_AT:
         yield "the killed learner has come back without its checkpoint"
     if case.width > WIDTH and not records["default"][0].has_compiled_codecs:
         yield "the compiled codecs were not used"

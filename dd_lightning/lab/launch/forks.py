@@ -218,6 +218,7 @@ def _serve(control: socket.socket) -> tuple[dict[str, Any], list[int]]:
     signal.signal(signal.SIGCHLD, reap)
     # a scheduler signals every process of a job: the forks decide themselves, and this one reports
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    hangup = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     control.send(b"r")
     while True:
         message, files, *_ = socket.recv_fds(control, 1, 4)
@@ -228,6 +229,7 @@ def _serve(control: socket.socket) -> tuple[dict[str, Any], list[int]]:
         if not pid:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.signal(signal.SIGHUP, hangup)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
             for other in (*running.values(), control.detach()):
                 os.close(other)

@@ -20,6 +20,7 @@ from pathlib import Path
 import yaml
 
 from dd_lightning.errors import ExitCode, report_error
+from dd_lightning.host.users import writing_privately
 from dd_lightning.lab.launch.clusters.other_syncers import OtherSyncers
 from dd_lightning.lab.launch.engine import ended_jobs
 from dd_lightning.lab.launch.processes import leave_at_once
@@ -100,4 +101,6 @@ class HeadHost(LocalHost):
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1]).absolute()))
+    run_folder = Path(sys.argv[1]).absolute()
+    with writing_privately(run_folder):  # Ray does not pass the launcher's umask on
+        sys.exit(main(run_folder))

@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import logging
 import os
+import re
 import signal
 import time
 import zlib
@@ -34,6 +35,7 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch import nn
 
 from dd_lightning.errors import SettingError, report_error
+from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.callbacks import IgnoredSettings, callbacks_of_run, own_rank
 from dd_lightning.lab.launch.configuration.site_settings import RUN_DATASET, Share
 from dd_lightning.lab.launch.engine import DEVICES
@@ -160,11 +162,15 @@ def train(
     strategy.runtime = runtime
     if runtime is None:  # a simulated run is never resumed
         strategy.options = dataclasses.replace(strategy.options, settings=steered_in(values))
-    last = checkpoint or newest_whole(folder / CHECKPOINTS)
-    if callbacks is None:
+    last: Path | str | None = checkpoint
+    if callbacks is not None:
+        last = last or newest_whole(folder / CHECKPOINTS)
+    else:
+        if last is None and _checkpoints_in(folder / CHECKPOINTS):
+            last = "last"  # so rank 0 alone verifies it, and takes an older one if it is damaged
         checkpoints = Checkpoints(
             interval_s=experiment.checkpoint.learner_interval_s,
-            replaces=None if checkpoint else last,
+            replaces=checkpoint is None,
             dirpath=str(folder / CHECKPOINTS),
             save_last="link",
             save_top_k=1,
@@ -236,6 +242,7 @@ def inner_of(name: str, module: nn.Module, ranks: int, nodes: int = 1) -> str | 
 
 
 SLOT_FILE = "data_slot"  # in the learner's folder, so that a restart finds the same data
+SLOT_TEXT = re.compile(r"([0-9]+)(?: \1)?\n")  # written twice, so that a flipped bit shows
 
 
 def number_of(learner: str) -> int:
@@ -244,10 +251,20 @@ def number_of(learner: str) -> int:
 
 
 def wanted_slot(learner: str, folder: Path, slots: int) -> int | None:
-    """The slot that it had before, else that of its id; None: any free one."""
+    """The slot that it had before, else that of its id; None: any free one.
+
+    Raises:
+        SettingError: the file with its slot is damaged.
+    """
     kept = folder / SLOT_FILE
     if kept.exists():
-        return int(kept.read_text())
+        found = SLOT_TEXT.fullmatch(kept.read_text(errors="replace"))
+        if found is None:
+            raise SettingError(
+                f"{kept} is damaged. Write this learner's data slot into it, or delete it to take "
+                "any free one."
+            )
+        return int(found[1])
     return int(learner) if learner.isdecimal() and int(learner) < slots else None
 
 
@@ -275,7 +292,7 @@ class DataSlot(pl.Callback):
         slot = trainer.strategy.given_slot  # type: ignore[attr-defined] (ours)
         if trainer.is_global_zero:
             self._folder.mkdir(parents=True, exist_ok=True)
-            (self._folder / SLOT_FILE).write_text(f"{slot}\n")
+            write_atomically(self._folder / SLOT_FILE, f"{slot} {slot}\n")
         data = trainer.datamodule
         if self._has_own_files and trainer.is_global_zero and hasattr(data, "account"):
             data.account().write(self._folder / f"{ACCOUNT}.json")
@@ -291,10 +308,17 @@ class DataSlot(pl.Callback):
 
 
 # -------------------------------------------------------------------------------------------------
-# Leaving: on SIGTERM or SIGINT a learner writes its state, says goodbye and ends within seconds.
+# Leaving: on SIGTERM or SIGINT a learner says goodbye, writes its state and ends.
 #
 # Lightning ends the loop between two steps, so that what is written is whole. Tokens that no
 # contribution had yet are lost.
+
+
+OWN_NAME = re.compile(r"epoch=\d+-step=\d+(-v\d+)?\.ckpt")  # as Lightning names a checkpoint
+
+
+def _checkpoints_in(folder: Path) -> set[str]:
+    return {str(path) for path in folder.glob("*.ckpt") if path.exists()}  # no link to nothing
 
 
 class Checkpoints(ModelCheckpoint):
@@ -307,7 +331,8 @@ class Checkpoints(ModelCheckpoint):
     Args:
         interval_s: gives the seconds between checkpoints for the model's number of parameters.
         replaces: the checkpoint of this start, which is deleted once there is a newer one.
-            Lightning would keep it, so that every restart took more of the disk.
+            Lightning would keep it, so that every restart took more of the disk. True means the
+            one that the Trainer has loaded.
     """
 
     SHARE = 0.1  # of the time, at most
@@ -315,12 +340,14 @@ class Checkpoints(ModelCheckpoint):
     def __init__(
         self,
         interval_s: Callable[[int], float] | None = None,
-        replaces: Path | None = None,
+        replaces: Path | bool | None = None,
         **options: Any,
     ) -> None:
         # With the counter, a restart could leave `last.ckpt` behind and go on in `last-v1.ckpt`.
         super().__init__(**{"enable_version_counter": False} | options, save_on_exception=True)
-        self._interval_s, self._replaces = interval_s, replaces and replaces.resolve()
+        self._interval_s = interval_s
+        self._replaces_loaded = replaces is True
+        self._replaces = replaces.resolve() if isinstance(replaces, Path) else None
         self._is_refused = False  # the last checkpoint, by the disk
         self._state_key = super().state_key
 
@@ -331,6 +358,9 @@ class Checkpoints(ModelCheckpoint):
 
     def on_train_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         super().on_train_start(trainer, pl_module)
+        if self._replaces_loaded and trainer.ckpt_path:
+            loaded = Path(trainer.ckpt_path).resolve()
+            self._replaces = loaded if OWN_NAME.fullmatch(loaded.name) else None
         if self._interval_s is not None:
             parameters = sum(one.numel() for one in pl_module.parameters())
             self._train_time_interval = timedelta(seconds=self._interval_s(parameters))
@@ -355,6 +385,10 @@ class Checkpoints(ModelCheckpoint):
     ) -> None:
         if isinstance(exception, SIGTERMException):
             super().on_exception(trainer, pl_module, exception)
+
+    def _find_last_checkpoints(self, trainer: pl.Trainer) -> set[str]:
+        """Let `ckpt_path="last"` find all checkpoints, since a kill may precede the link."""
+        return _checkpoints_in(Path(self.dirpath or os.devnull))
 
     def _save_checkpoint(self, trainer: pl.Trainer, filepath: str) -> None:
         strategy, refusal = trainer.strategy, ""

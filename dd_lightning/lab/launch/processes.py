@@ -1,4 +1,4 @@
-"""Child processes that leave nothing behind, and SIGINT and SIGTERM as a flag.
+"""Child processes that leave nothing behind, and the signals that end a launcher as a flag.
 
 Each child has a session of its own, so Ctrl-C reaches only the launcher, which then ends the
 children in order. If the launcher itself is killed, the kernel sends each child SIGTERM (Linux).
@@ -7,25 +7,33 @@ children in order. If the launcher itself is killed, the kernel sends each child
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import logging
+import math
 import os
 import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
-from typing import Any, NoReturn, Self
+from typing import Any, NoReturn, Self, TextIO
 
 from dd_lightning.commands import THREAD_VARIABLES
 from dd_lightning.lab.launch.forks import Fork, ForkServer, end_with_parent
 from dd_lightning.lab.launch.jobs.logs import failure_reason
-from dd_lightning.lab.launch.jobs.patience import Patience, bytes_moved
+from dd_lightning.lab.launch.jobs.patience import WRITTEN_BYTES, Patience, bytes_moved, family
 
 POLL_S = 0.02
+LOOK_S = 0.2  # between two looks at the progress of processes that are ending
+LEAVE_S = 600.0  # that a learner's last checkpoint may go without progress
+MOST_LEAVE_S = 3600  # that it may take where nobody can see its progress
+ORPHANS_S = 2.0  # the same for what an ended process has left running
+SAID_AFTER_S = 4.0  # that a launcher waits for a learner's checkpoint
+AT_SECOND_CTRL_C = "at the second Ctrl-C"
 AT_ONCE_S = 0.3  # between signals that are one
 LOG_TAIL_LINES = 15
 # Left by torchrun, Slurm or an outer Trainer: a learner that sees them takes itself for a rank of
@@ -102,6 +110,7 @@ class Child:
     ) -> None:
         self.name, self.ends_by = name, ends_by
         self.log = log
+        self.was_told = False  # to end; a script's own handler may not bear a second signal
         log.parent.mkdir(parents=True, exist_ok=True)
         parent = os.getpid()
         with open(log, "ab") as out:
@@ -133,8 +142,9 @@ class Child:
             return None
 
     def bytes_moved(self) -> tuple[int, int]:
-        """Return how many bytes it has read and written, for a `Patience`."""
-        return bytes_moved(self.pid)
+        """Return how many bytes it and its own children have read and written, for a `Patience`."""
+        counts = [bytes_moved(pid) for pid in family(self.pid)]
+        return sum(read for read, _ in counts), sum(written for _, written in counts)
 
     def tell(self, line: str) -> bool:
         """Write a line to its stdin; False: it has ended."""
@@ -154,6 +164,7 @@ class Child:
 
     def terminate(self) -> None:
         """Tell it to end; without effect on a process that has."""
+        self.was_told = True
         self._process.send_signal(self.ends_by)
 
     def kill(self) -> None:
@@ -244,6 +255,58 @@ def end_all(
     return killed
 
 
+def end_learners(
+    learners: Sequence[Child], say: Callable[[str], None], timeout_s: float = LEAVE_S
+) -> None:
+    """Tell these learners to end, and wait for as long as they are saving, as every launcher does.
+
+    A learner is killed only after `timeout_s` without progress, or at a second Ctrl-C, and `say` is
+    told of that.
+    """
+    why = f"after {timeout_s:g} s without progress"
+    try:
+        for learner in learners:
+            if not learner.was_told:
+                learner.terminate()
+        _await_learners(learners, say, timeout_s)
+    except KeyboardInterrupt:
+        why = AT_SECOND_CTRL_C
+        raise
+    finally:
+        kill_learners(learners, say, why)
+
+
+def kill_learners(learners: Sequence[Child], say: Callable[[str], None], why: str) -> None:
+    """Kill these learners and all that they have started, and name those that were running."""
+    killed = [learner for learner in learners if learner.exit_code() is None]
+    for learner in learners:
+        learner.kill()
+    for learner in killed:
+        say(f"{learner.name} was killed {why}, so it may not have saved its last steps")
+
+
+def _await_learners(
+    learners: Sequence[Child], say: Callable[[str], None], timeout_s: float
+) -> None:
+    def moved() -> list[tuple[int, int]]:
+        return [learner.bytes_moved() for learner in learners]
+
+    patience = Patience(timeout_s, moved, least_written=WRITTEN_BYTES)
+    say_at_s = time.monotonic() + SAID_AFTER_S
+    while names := [learner.name for learner in learners if learner.exit_code() is None]:
+        if patience.is_over():
+            return
+        if time.monotonic() > say_at_s:
+            say_at_s = math.inf
+            with contextlib.suppress(OSError):
+                say(f"waits for {', '.join(names)} to save and end; Ctrl-C now would kill it")
+        _wait_all(learners, time.monotonic() + LOOK_S)
+    # A script that spawns its ranks ends before them.
+    patience = Patience(min(ORPHANS_S, timeout_s), moved, least_written=WRITTEN_BYTES)
+    while any(family(learner.pid) for learner in learners) and not patience.is_over():
+        time.sleep(POLL_S)
+
+
 def wait_while_busy(children: Sequence[Child], timeout_s: float) -> None:
     """Wait until these processes have ended, or have made no progress for `timeout_s`."""
 
@@ -252,7 +315,7 @@ def wait_while_busy(children: Sequence[Child], timeout_s: float) -> None:
 
     patience = Patience(timeout_s, lambda: [child.bytes_moved() for child in running()])
     while running() and not patience.is_over():
-        time.sleep(POLL_S)
+        _wait_all(children, time.monotonic() + LOOK_S)
 
 
 def _wait_all(children: Sequence[Child], deadline: float) -> None:
@@ -263,18 +326,20 @@ def _wait_all(children: Sequence[Child], deadline: float) -> None:
 
 
 # -------------------------------------------------------------------------------------------------
-# SIGINT (Ctrl-C) and SIGTERM as a flag.
+# SIGINT (Ctrl-C), SIGTERM and SIGHUP as a flag.
 
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM)
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Interrupt:
     """`with Interrupt() as interrupt`: `interrupt.requested` turns true at the first signal.
 
-    The second one raises KeyboardInterrupt, unless it comes at once: the kernel may tell a process
-    several times that its parent was killed, once for each of its threads. In another thread than
-    the main one (of a sweeper) Python allows no handlers, so `requested` stays false.
+    SIGHUP counts as SIGTERM, except under `nohup`. A later Ctrl-C raises KeyboardInterrupt, unless
+    it comes at once, as when a wrapper passes it on. The other signals may be repeated. In another
+    thread than the main one (of a sweeper) Python allows no handlers, so `requested` stays false.
+
+    Within the block, printing never fails. A signal may have closed the terminal, or ended `tee`.
     """
 
     def __init__(self) -> None:
@@ -282,18 +347,58 @@ class Interrupt:
         self.signal: int | None = None  # the first one
         self._noted_s = 0.0
         self._before: dict[signal.Signals, Any] = {}
+        self._outputs: dict[str, _Output] = {}
 
     def __enter__(self) -> Self:
         if threading.current_thread() is threading.main_thread():
-            self._before = {number: signal.signal(number, self._note) for number in SIGNALS}
+            is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+            taken = [number for number in SIGNALS if not (is_nohup and number == signal.SIGHUP)]
+            self._before = {number: signal.signal(number, self._note) for number in taken}
+            self._outputs = {name: _Output(getattr(sys, name)) for name in ("stdout", "stderr")}
+            for name, output in self._outputs.items():
+                setattr(sys, name, output)
         return self
 
     def __exit__(self, *_: object) -> None:
         for number, handler in self._before.items():
             signal.signal(number, handler)
+        for name, output in self._outputs.items():
+            if getattr(sys, name) is output:
+                setattr(sys, name, output.real)
 
     def _note(self, number: int, frame: FrameType | None) -> None:
         if not self.requested:
-            self.requested, self.signal, self._noted_s = True, number, time.monotonic()
-        elif time.monotonic() - self._noted_s > AT_ONCE_S:
+            self.signal = signal.SIGTERM if number == signal.SIGHUP else number
+            self._noted_s = time.monotonic()
+            self.requested = True
+        elif number == signal.SIGINT and time.monotonic() - self._noted_s > AT_ONCE_S:
             raise KeyboardInterrupt
+
+
+class _Output:
+    """Stands for stdout or stderr, and discards all output once its reader is gone."""
+
+    def __init__(self, real: TextIO) -> None:
+        self.real = real
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.real, name)
+
+    def write(self, text: str) -> int:
+        with self._unless_gone():
+            self.real.write(text)
+        return len(text)
+
+    def flush(self) -> None:
+        with self._unless_gone():
+            self.real.flush()
+
+    @contextlib.contextmanager
+    def _unless_gone(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if error.errno not in (errno.EPIPE, errno.EIO):
+                raise
+            with open(os.devnull, "w") as nowhere:
+                os.dup2(nowhere.fileno(), self.real.fileno())

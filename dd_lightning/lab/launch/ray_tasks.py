@@ -6,6 +6,8 @@ launcher: `ray job submit -- dd-lightning launch launcher=ray ...` keeps that in
 
 from __future__ import annotations
 
+import atexit
+import logging
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -19,10 +21,12 @@ from dd_lightning.lab.launch.clusters.job_memory import with_learner_memory
 from dd_lightning.lab.launch.clusters.ray_jobs import Job, Nodes, ProcessDied
 from dd_lightning.lab.launch.clusters.syncer_job import syncer_options
 from dd_lightning.lab.launch.engine import DEVICES, JOBS, RunProcesses, learner_job, syncer_job
+from dd_lightning.lab.launch.processes import MOST_LEAVE_S
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.supervision import SYNCER, learner_role, syncer_role
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
 
+log = logging.getLogger(__name__)
 FOLDER = "ray"  # of logs
 CANCEL_S = 10.0  # at most, for cancelled tasks to end
 # a lost node or worker is retried by Ray itself; `Job.run` says when else
@@ -54,6 +58,7 @@ class RayTasks:
         (self._run / JOBS).mkdir(exist_ok=True)
         if not ray.is_initialized():
             ray.init(log_to_driver=False)  # the cluster of RAY_ADDRESS, else one of this machine
+        atexit.register(self.cancel)  # before Ray's own, which kills the tasks
 
         def start(
             role: str, command: Sequence[str], options: Mapping[str, Any], **more: Any
@@ -111,11 +116,20 @@ class RayTasks:
         )
 
     def cancel(self) -> None:
-        """Their processes get SIGTERM, and their nodes are free for the next run."""
-        for task in self._tasks.values():
-            ray.cancel(task, force=True)
-        if self._nodes and self._tasks:  # a task that still runs could reserve its nodes again
-            ray.wait(list(self._tasks.values()), num_returns=len(self._tasks), timeout=CANCEL_S)
+        """Their processes get SIGTERM and may save. Then their nodes are free for the next run."""
+        atexit.unregister(self.cancel)
+        if not ray.is_initialized():
+            return
+        tasks = list(self._tasks.values())
+        for task in tasks:
+            ray.cancel(task)
+        _, left = ray.wait(tasks, num_returns=len(tasks), timeout=MOST_LEAVE_S)
+        for role, task in self._tasks.items():
+            if task in left:
+                log.warning("%s is killed, since it has not ended in %d s", role, MOST_LEAVE_S)
+                ray.cancel(task, force=True)
+        # a task that still runs could reserve its nodes again
+        ray.wait(left, num_returns=len(left), timeout=CANCEL_S)
         self._tasks.clear()
         while self._nodes:
             self._nodes.pop().release()

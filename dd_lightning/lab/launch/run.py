@@ -22,8 +22,15 @@ from typing import Any, Protocol
 from dd_lightning.errors import NO_QUORUM, UNSAVED
 from dd_lightning.lab.chaos import RunChaos, SmallDisk, pause, resume
 from dd_lightning.lab.launch.finish import finish_run
-from dd_lightning.lab.launch.jobs.patience import Patience
-from dd_lightning.lab.launch.processes import Child, Interrupt, end_all
+from dd_lightning.lab.launch.jobs.patience import AT_END_BYTES, WRITTEN_BYTES, Patience
+from dd_lightning.lab.launch.processes import (
+    AT_SECOND_CTRL_C,
+    Child,
+    Interrupt,
+    end_all,
+    end_learners,
+    kill_learners,
+)
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import ChildFailed, ProcessStarter, write_configs
 from dd_lightning.lab.launch.supervision import (
@@ -267,16 +274,26 @@ class Run:
             syncer = processes.syncers()[0]  # running, else its restart were waited for
             raise ChildFailed(syncer, f"the {syncer.name} did not end after the last learner")
 
-    def _patience(self, timeout_s: float, children: Callable[[], list[Child]]) -> Patience:
+    def _patience(
+        self,
+        timeout_s: float,
+        children: Callable[[], list[Child]],
+        least_written: int = AT_END_BYTES,
+    ) -> Patience:
         return Patience(
-            timeout_s, lambda: [one.bytes_moved() for one in children()], clock=self._host.clock
+            timeout_s,
+            lambda: [one.bytes_moved() for one in children()],
+            clock=self._host.clock,
+            least_written=least_written,
         )
 
     def _await_learners(self) -> None:
         """The syncer has released the learners; ChildFailed if they hang for `timeouts.flush`."""
         host, processes = self._host, self._host.processes
         flush_s = self._settings.syncer.timeouts.flush
-        patience = self._patience(flush_s, lambda: [one for _, one in processes.learners()])
+        patience = self._patience(
+            flush_s, lambda: [one for _, one in processes.learners()], WRITTEN_BYTES
+        )
         processes.supervisor.cancel()
         while any(processes.learners()) and not host.interrupt.requested:
             for ended in processes.reap():
@@ -302,7 +319,7 @@ class Run:
 # A run in processes of this machine.
 
 
-END_STAGE_S = 0.5  # learners get so long to say goodbye before the syncer is told to end
+END_STAGE_S = 0.5  # the evaluator gets so long before the syncer is told to end
 KILL_MARGIN_S = 0.5  # beyond timeouts.shutdown
 
 
@@ -400,16 +417,39 @@ class LocalHost:
         return self._end_in_stages([[*first.values()], last])
 
     def _end_in_stages(self, stages: list[list[Child]]) -> list[str]:
-        """End these processes. The syncer gets the time to write and mirror its last checkpoint."""
+        """End these processes. Learners and syncers get the time to write their checkpoints."""
         timeouts, syncers = self._settings.syncer.timeouts, self.processes.syncers()
         timeout_s = timeouts.shutdown + KILL_MARGIN_S
+        learners = [child for _, child in self.processes.learners()]
+        stages = [[child for child in stage if child not in learners] for stage in stages]
+        try:
+            for learner in learners:
+                learner.terminate()
+            self._await_goodbyes(timeout_s)
+            killed = end_all(stages, END_STAGE_S, timeout_s, syncers, timeouts.flush)
+        except KeyboardInterrupt:
+            kill_learners(learners, self._say, AT_SECOND_CTRL_C)
+            raise
+        finally:
+            end_learners(learners, self._say, timeouts.flush)
         return [
             f"the {role} did not end, and was killed after {timeout_s + timeouts.flush:g} s "
             "without progress: what was merged after its last checkpoint is lost. A larger "
             "timeouts.flush gives it longer"
-            for role in end_all(stages, END_STAGE_S, timeout_s, syncers, timeouts.flush)
+            for role in killed
             if syncer_index(role) is not None
         ]
+
+    def _await_goodbyes(self, timeout_s: float) -> None:
+        """Keep the syncer until the learners have made their last uploads, and have left."""
+        processes = self.processes
+        deadline = time.monotonic() + timeout_s
+        while time.monotonic() < deadline and any(
+            name in processes.supervisor.members and child.exit_code() is None
+            for name, child in processes.learners()
+        ):
+            time.sleep(WATCH_S)
+            processes.follow()
 
 
 class ChaosTargets:

@@ -14,7 +14,6 @@ import hashlib
 import json
 import os
 import re
-import shutil
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
@@ -25,23 +24,28 @@ from dd_lightning.files import write_atomically
 from dd_lightning.host.cores import CORES
 from dd_lightning.host.gpus import AMD_GPUS, GPUS
 from dd_lightning.lab.launch.clusters.slurm_scripts import (
+    ENDING_LEARNERS,
     FATE,
     FATE_FILE,
     HEAD,
     IDS,
     LEARNER,
     SHARD,
+    WARNED,
     BatchScripts,
     sbatch_arguments,
 )
 from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses
 from dd_lightning.lab.launch.processes import scrubbed_environment
 from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.lab.launch.supervision import SYNCER, learner_role
+from dd_lightning.lab.launch.supervision import LEARNER_PREFIX, SYNCER, learner_role
 
 COMMAND_S = 60.0  # for an answer of Slurm
 FOLDER = "slurm"
 WHERE = "where.json"  # in IDS: the arguments with which squeue and scancel find the jobs
+NOTE = re.compile(
+    rf"({HEAD}|{SHARD}|{LEARNER}|{WARNED})-[\d_-]+|{re.escape(WHERE)}"
+)  # files in IDS
 # Variables of a user's profile that would hide jobs, or make other jobs than ours. The other
 # SBATCH_* stay, as defaults for what the run does not say.
 IGNORED = (
@@ -86,7 +90,9 @@ class Slurm:
             texts[f"{HEAD}.sh"] = scripts.head()
         if processes.syncers:
             texts[f"{SHARD}.sh"] = scripts.shard()
-        shutil.rmtree(self._ids, ignore_errors=True)  # of a start that is over
+        for note in self._ids.glob("*"):  # of a start that is over
+            if NOTE.fullmatch(note.name):
+                note.unlink(missing_ok=True)
         self._ids.mkdir(parents=True, exist_ok=True)
         for name, text in texts.items():
             write_atomically(self._folder / name, text, private=True)  # `setup` may hold tokens
@@ -109,11 +115,16 @@ class Slurm:
         return {one.role: one.state for one in self._queued()}
 
     def cancel(self) -> None:
-        """Running ones get SIGTERM first. Raises NoAnswer."""
-        if jobs := sorted({one.job for one in self._queued()}):
-            done = _run("scancel", "--quiet", *self._where(), *jobs)
+        """Running ones get SIGTERM first, and learners the time to save. Raises NoAnswer."""
+        queued = self._queued()
+        learners = {one.job for one in queued if one.role.startswith(LEARNER_PREFIX)}
+        others = {one.job for one in queued} - learners
+        for jobs, way in [*((learners, way) for way in ENDING_LEARNERS), (others, ())]:
+            if not jobs:
+                continue
+            done = _run("scancel", "--quiet", *way, *self._where(), *sorted(jobs))
             if done.returncode:
-                raise NoAnswer(f"Slurm has not cancelled {', '.join(jobs)} ({_said(done)})")
+                raise NoAnswer(f"Slurm has not cancelled {', '.join(sorted(jobs))} ({_said(done)})")
 
     def log(self, role: str) -> Path:
         """In `RUN/slurm`."""

@@ -16,8 +16,8 @@ from pathlib import Path
 from dd_lightning.errors import ExitCode, OutageError
 from dd_lightning.host.locks import are_supported, try_lock
 from dd_lightning.lab.launch.jobs.logs import failure_reason
-from dd_lightning.lab.launch.processes import Interrupt
-from dd_lightning.lab.sites.runner import LEAVE_S, POLL_S, STOP, SiteRunner
+from dd_lightning.lab.launch.processes import LEAVE_S, Interrupt
+from dd_lightning.lab.sites.runner import POLL_S, STOP, SiteRunner
 from dd_lightning.scheduler import RETURNS
 
 LOCK = "join.lock"  # held while the site runs; afterwards it has the exit code

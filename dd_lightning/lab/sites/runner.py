@@ -26,7 +26,7 @@ from dd_lightning.lab.launch.jobs.restarts import (
     RESTART,
     Restarts,
 )
-from dd_lightning.lab.launch.processes import Child, Interrupt, wait_while_busy
+from dd_lightning.lab.launch.processes import LEAVE_S, Child, Interrupt, end_learners
 from dd_lightning.lab.sites.local_site import LocalSite, show
 from dd_lightning.lab.sites.scheduler_job import SchedulerJob
 from dd_lightning.lab.sites.site_file import (
@@ -49,7 +49,6 @@ POLL_S = 0.1
 REPORT_EVERY_S = 15.0
 OTHER_RANKS_EVERY_S = 300.0
 LAST_REPORT_S = 20.0
-LEAVE_S = 600.0  # that a learner's last checkpoint may go without progress
 
 
 class SiteRunner:
@@ -281,20 +280,21 @@ class SiteRunner:
         self._lost_work = ""
         environment = self.site.environment(self._updates.experiment) | environment
         child = Child("its learner", command, log, environment)
-        try:
-            with self._reporting():
+        with self._reporting():
+            try:
                 while child.wait(POLL_S) is None and not self.is_told_to_end():
                     self._show(lines.read())
                     if self._updates.must_restart:
                         break
                 was_told = self.is_told_to_end()
-                if not (self._interrupt.signal == signal.SIGTERM and self.site.is_under_srun):
-                    child.terminate()  # Slurm signals every process of a job itself
-                wait_while_busy([child], LEAVE_S)
-                code = child.exit_code()
-        finally:
-            child.kill()
-            self._show(lines.read())
+                # Slurm signals every process of a job itself.
+                child.was_told = (
+                    self._interrupt.signal == signal.SIGTERM and self.site.is_under_srun
+                )
+            finally:
+                end_learners([child], self.site.say)
+                self._show(lines.read())
+        code = child.exit_code()
         if was_told:
             return self.code_of_leaving(), ""
         if self._updates.must_restart and not self._is_run_stopped:

@@ -19,9 +19,10 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from dd_lightning.errors import ExitCode, OutageError, SettingError, report_error
-from dd_lightning.files import replacing
+from dd_lightning.checksums import is_sound
+from dd_lightning.errors import ExitCode, OutageError, SettingError, StorageError, report_error
 from dd_lightning.learner.attachment import Attachment
+from dd_lightning.learner.checkpoints import write_file
 from dd_lightning.learner.comm import SocketRuntime
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.process.stopping import SignalStop
@@ -70,8 +71,9 @@ def save_unsent(file: Path, syncer: Attachment, welcome: Welcome, reason: str) -
         ],
     }
     try:
-        with replacing(file) as opened:
-            torch.save({"format": FORMAT, "reason": reason, "parts": [part]}, opened)
+        write_file({"format": FORMAT, "reason": reason, "parts": [part]}, file)
+    except StorageError as error:
+        raise OutageError(f"{file} cannot be written: {error.strerror}") from error
     except (OSError, RuntimeError) as error:  # torch hides a full disk behind the second
         raise OutageError(f"{file} cannot be written: {error.__context__ or error}") from error
 
@@ -187,6 +189,8 @@ def hand_in(file: Path) -> None:
     stop.listen()
     syncer = None
     try:
+        if file.exists() and not is_sound(file):
+            raise ValueError(f"{file} is damaged")
         saved = torch.load(file, map_location="cpu", weights_only=True)
         if saved["format"] > FORMAT:
             raise ValueError(f"it has format {saved['format']}, and this version reads {FORMAT}")

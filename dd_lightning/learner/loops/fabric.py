@@ -17,7 +17,8 @@ import sys
 import types
 import warnings
 from collections.abc import Callable, Iterator
-from typing import Any
+from pathlib import Path
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -25,21 +26,25 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dd_lightning.errors import SettingError
+from dd_lightning.files import appearing, is_url, remove_partials
+from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import MOST_SKIPPED, Adapter
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.counting import batch_of
 from dd_lightning.learner.data.preparing import one_at_a_time
 from dd_lightning.learner.data.slots import ask_slot
 from dd_lightning.learner.folders import Places
+from dd_lightning.learner.group import of_rank_zero
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.optimizers import parameter_ids
 from dd_lightning.learner.options import Options
-from dd_lightning.learner.process.stopping import at_end_of_script
+from dd_lightning.learner.process.stopping import at_end_of_script, relay_to_spawned_ranks
 from dd_lightning.learner.wrappers import locals_of_caller, unwrapped
 from dd_lightning.lightnings import FABRICS
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 _WORKS = ("SingleDeviceStrategy", "DDPStrategy", "FSDPStrategy", "ModelParallelStrategy")
 EVALUATION_PASSES = 2  # forward passes in a row in eval mode without gradients: a validation
@@ -111,6 +116,7 @@ class FabricStrategy:
         self._optimizers: list[Optimizer] = []
         self._schedulers: list[Any] = []
         self._loaders: list[Any] = []  # that were set up before the training began
+        self._loggers: list[Any] = []  # that get their folders once the ranks have met
         self._stepped: list[Optimizer] = []  # since the last boundary
         self._batch: Any = None  # inputs of the first forward pass since the last backward pass
         self._passes_in_step: int | None = None  # backward passes, while a closure may run
@@ -194,11 +200,16 @@ class FabricStrategy:
         places = Places.begin(self.options)
         if (fabric := given.get("self")) is not None:
             fabric.rank_zero_first = functools.partial(_rank_zero_first, fabric)
-        if this.is_global_zero and (loggers := given.get("loggers")):
-            for logger in loggers if isinstance(loggers, list) else [loggers]:
+        loggers = given.get("loggers") or []
+        loggers = loggers if isinstance(loggers, list) else [loggers]
+        if this.world_size > 1 and this.cluster_environment.creates_processes_externally:
+            self._loggers = loggers  # rank 0 may wait for the syncer, longer than a rendezvous does
+        elif this.is_global_zero:
+            for logger in loggers:
                 places.place_logger(logger)
         if not self._is_auto or this.num_nodes * this.num_processes > 1:
             self._inner._configure_launcher()
+            relay_to_spawned_ranks(this.launcher)
             return
         strategies = sys.modules[_fabric_classes(self)[0].__module__.rpartition(".")[0]]
         single = strategies.SingleDeviceStrategy(
@@ -212,6 +223,19 @@ class FabricStrategy:
         """Once the ranks have met, all take rank 0's id."""
         self._inner.setup_environment()
         self.options = self.options.named(self._inner.broadcast(self.options.identity.learner))
+        loggers = self._loggers
+        self._loggers = []
+
+        def place_loggers() -> bool:
+            for logger in loggers:
+                Places.of(self.options).place_logger(logger)
+            return True
+
+        self._of_rank_zero(place_loggers, bool)
+
+    def _of_rank_zero(self, compute: Callable[[], T], kind: type[T]) -> T:
+        is_group = _fabric_classes(self)[0].__name__ != _WORKS[0]
+        return of_rank_zero(compute, kind) if is_group else compute()
 
     def add_scheduler(self, scheduler: Any, begins_at: int | None = None) -> None:
         """Make a scheduler follow the run. Call this before the scheduler's first step.
@@ -469,7 +493,40 @@ class FabricStrategy:
         with contextlib.ExitStack() as stack:
             if self._inner.is_global_zero:  # sharded strategies take rank 0's path
                 path = stack.enter_context(Places.of(self.options).saving(path))
+            if not is_url(path) and self._uses_torch_files:
+                path = stack.enter_context(self._appearing(Path(path)))
             self._inner.save_checkpoint(path, state, *args, **kwargs)
+
+    @property
+    def _uses_torch_files(self) -> bool:
+        """Whether checkpoints are written by Fabric, and not by a plugin of the user's."""
+        plugin = getattr(self, "_checkpoint_io", None)
+        homes = tuple(f"{package}." for package in FABRICS)
+        return plugin is None or type(plugin).__module__.startswith(homes)
+
+    @contextlib.contextmanager
+    def _appearing(self, path: Path) -> Iterator[Path]:
+        """Yield the path for Fabric to write to, so that the checkpoint appears whole."""
+        this: Any = self
+        is_sharded = getattr(self, "_state_dict_type", "") == "sharded"
+        if is_sharded or getattr(self, "_save_distributed_checkpoint", False):
+            path = Path(this.broadcast(path))
+            with checkpoints.replaced(path, this.is_global_zero, this.broadcast) as folder:
+                yield folder
+        elif not this.is_global_zero:
+            yield path
+        elif _fabric_classes(self)[0].__name__ in _WORKS[:2]:
+            # Fabric's own holds the file in memory, and writes it in the temporary folder first.
+            vars(this.checkpoint_io)["save_checkpoint"] = _write_file
+            try:
+                yield path
+            finally:
+                del vars(this.checkpoint_io)["save_checkpoint"]
+        else:  # these call `torch.save` themselves
+            path.parent.mkdir(parents=True, exist_ok=True)
+            remove_partials(path)
+            with appearing(path) as partial:
+                yield partial
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Load Fabric's checkpoint. Before training, the learner resumes from it.
@@ -486,6 +543,8 @@ class FabricStrategy:
                 )
             learner.end()
         path = Places.of(self.options).to_load(path)
+        if self._uses_torch_files:
+            self._verify(path)
         rest = self._inner.load_checkpoint(path, state, *args, **kwargs)
         own = rest.pop(CHECKPOINT_KEY, None)
         if learner is not None and learner.has_finished:
@@ -497,6 +556,20 @@ class FabricStrategy:
         if learner is not None and self._restored is not None:
             learner.load_state_dict(self._restored)
         return rest
+
+    def _verify(self, path: Any) -> None:
+        """Raise CheckpointRefused for a damaged checkpoint. Rank 0 reads the shards of all."""
+
+        def verify_folder() -> bool:
+            if not checkpoints.is_distributed(path):
+                checkpoints.tidy(Path(path))
+            checkpoints.require_whole(path)
+            return True
+
+        if isinstance(path, str | Path) and Path(path).is_dir():
+            self._of_rank_zero(verify_folder, bool)
+        else:
+            checkpoints.require_whole(path)
 
     @property
     def _inner(self) -> Any:
@@ -510,6 +583,12 @@ def _rank_zero_first(fabric: Any, local: bool = False) -> Iterator[None]:
     turn = contextlib.nullcontext() if fabric.local_rank else one_at_a_time()
     with type(fabric).rank_zero_first(fabric, local), turn:
         yield
+
+
+def _write_file(checkpoint: Any, path: Any, storage_options: Any = None) -> None:
+    if storage_options is not None:
+        raise TypeError("`storage_options` needs a `CheckpointIO` of your own.")
+    checkpoints.write_file(checkpoint, Path(path))
 
 
 def _set_class(loader: Any, kind: type) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,25 +12,30 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 from transformers import Trainer, TrainerCallback
-from transformers.trainer_utils import get_last_checkpoint
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.announcement import START_HOOK
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.checks.foreign_weights import DEEPSPEED
-from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.counting import batch_of
 from dd_lightning.learner.data.sharding import is_shard, shard_dataset
 from dd_lightning.learner.data.slots import as_on_rank_zero, ask_slot
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import of_rank_zero
 from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.loops.huggingface_checkpoints import checkpoint_to_resume, force_to_disk
 from dd_lightning.learner.options import Options
-from dd_lightning.learner.process.stopping import at_end_of_script
+from dd_lightning.learner.process.stopping import LEFT_CODE, Terminated, at_end_of_script
 from dd_lightning.learner.wrappers import UncopiedHook, locals_of_caller
 
 RESUME = "resume_from_checkpoint"
+
+
+class _Adapter(Adapter):
+    def must_exit(self) -> bool:
+        """Return False, because the callback ends the training once the Trainer has saved."""
+        return False
 
 
 class DecoupledDiLoCoCallback(TrainerCallback):
@@ -56,6 +60,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self._learner: Learner | None = None
         self._folder = ""  # the `output_dir` that it has chosen
         self._is_divided = False  # the training data
+        self._exit: Terminated | None = None  # after SIGTERM, until the Trainer has saved
         self._hook: RemovableHandle | None = None
 
     def __getstate__(self) -> dict[str, Any]:
@@ -85,7 +90,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         """
         given = args.output_dir
         self._choose_folder(args)
-        if args.output_dir != given and (trainer := locals_of_caller(Trainer).get("self")):
+        if trainer := locals_of_caller(Trainer).get("self"):
             trainer.train = functools.partial(_train, trainer, Path(given))
         if self.options.data == "shard":
             trainer = _calling_trainer()
@@ -128,7 +133,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             )
         if options.tokenizer is None:
             options = dataclasses.replace(options, tokenizer=parts.get("processing_class"))
-        adapter = Adapter.of(model, options, "Hugging Face Trainer")
+        adapter = _Adapter.of(model, options, "Hugging Face Trainer")
         adapter.draws_batches = True
         # neighbouring ranks share a batch, as accelerate deals them
         adapter.counts_tokens &= args.process_index % (getattr(model, "_tp_size", None) or 1) == 0
@@ -222,6 +227,13 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         state.max_steps = learner.max_steps
         own = learner.position() | {"seed": torch.initial_seed()}
         state.stateful_callbacks[CHECKPOINT_KEY] = own
+        if not learner.done and Adapter.must_exit(learner.adapter):
+            self._exit = Terminated(LEFT_CODE)
+            learner._depart(self._exit)
+            control.should_training_stop = True
+            control.should_save |= args.save_strategy != "no"
+            control.should_evaluate = False
+            return
         if learner.done:
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"  # as after its own last step
@@ -236,6 +248,9 @@ class DecoupledDiLoCoCallback(TrainerCallback):
 
         The upload must precede the last evaluation and the loading of the best checkpoint.
         """
+        if (error := self._exit) is not None:
+            self._exit = None
+            self.learner._terminate(error)
         if control.should_training_stop:
             # the Trainer also counts the steps that its gradient scaler has skipped
             last_step = state.max_steps + self.learner.extra_steps
@@ -257,7 +272,9 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             learner.finish()
 
     def on_save(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        """Tell the syncer of the checkpoint."""
+        """Force the checkpoint to the disk, and tell the syncer of it."""
+        if args.should_save:
+            force_to_disk(Path(args.output_dir), state.global_step)
         if (session := self.learner.session) is not None:
             session.checkpointed()
 
@@ -277,36 +294,19 @@ def _overrides(callback: Any, hook: str) -> bool:
 
 
 def _train(trainer: Any, shared: Path, *args: Any, **kwargs: Any) -> Any:
-    """Call `train`, with this learner's own checkpoint for one that was found in another's folder.
+    """Call `train` with a checkpoint that is this learner's own, and is whole."""
 
-    A script looks for it before the Trainer exists, and so before `output_dir` has changed.
-    """
-    own = functools.partial(_own_checkpoint, shared, Path(trainer.args.output_dir))
+    def resumed(given: Any) -> Any:
+        if not given or (given is True and not any(shared.glob("**/checkpoint-*"))):
+            return given  # the Trainer says that there is none
+        own = Path(trainer.args.output_dir)
+        if trainer.args.save_on_each_node:  # rank 0 does not see the files of other nodes
+            return checkpoint_to_resume(shared, own, given) or None
+        return of_rank_zero(lambda: checkpoint_to_resume(shared, own, given), str) or None
+
     if RESUME in kwargs:
-        kwargs[RESUME] = own(kwargs[RESUME])
-    return type(trainer).train(trainer, *map(own, args[:1]), *args[1:], **kwargs)
-
-
-def _own_checkpoint(shared: Path, own: Path, given: Any) -> Any:
-    """Translate `resume_from_checkpoint` from the `shared` folder into this learner's `own`.
-
-    Without a checkpoint of its own, the learner takes a plain training's, but no other learner's.
-    """
-    newest = get_last_checkpoint(shared) or ""
-    path = newest if given is True else given
-    is_path = path and isinstance(path, str | Path)
-    if not is_path or Path(path).resolve().parent != shared.resolve():
-        return given
-    same = own / Path(path).name
-    if same.is_dir() and same.name != Path(newest).name:
-        return str(same)  # the script has chosen a step
-    last = get_last_checkpoint(own)
-    return last if last or guarded(str(path), True, _is_a_learners, path) else path
-
-
-def _is_a_learners(checkpoint: str | Path) -> bool:
-    state = json.loads(Path(checkpoint, "trainer_state.json").read_text())
-    return CHECKPOINT_KEY in state["stateful_callbacks"]
+        kwargs[RESUME] = resumed(kwargs[RESUME])
+    return type(trainer).train(trainer, *map(resumed, args[:1]), *args[1:], **kwargs)
 
 
 def _calling_trainer() -> Any:

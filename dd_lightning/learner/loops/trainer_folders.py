@@ -9,35 +9,72 @@ from __future__ import annotations
 
 import functools
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.folders import Places
-from dd_lightning.learner.lightning import Trainer, _CheckpointConnector, saving
+from dd_lightning.learner.group import of_rank_zero
+from dd_lightning.learner.lightning import (
+    TorchCheckpointIO,
+    Trainer,
+    TrainerFn,
+    _CheckpointConnector,
+    saving,
+)
 
 _ORIGINAL: dict[str, Any] = {}  # what the wrappers have replaced
 
 
+def _decided(trainer: Any, decide: Callable[[], Any]) -> Any:
+    """Return on all ranks what rank 0 decides, for which it may wait for the syncer."""
+    decision = []
+    if trainer.strategy._is_group:
+        of_rank_zero(lambda: bool(decision.append(decide())), bool)
+    else:
+        decision.append(decide())
+    return trainer.strategy.broadcast(decision[0] if decision else None)
+
+
 def place_logs(trainer: Any, places: Places) -> None:
-    """Settle the loggers' folders. The checkpoints' default folder does not move with them."""
-    for callback in trainer.checkpoint_callbacks:
-        resolve = getattr(callback, "_ModelCheckpoint__resolve_ckpt_dir", None)
-        if resolve and getattr(trainer.logger, "_version", None) is not None:
-            callback.dirpath = resolve(trainer)
-    for logger in trainer.loggers:
-        places.place_logger(logger)
+    """Settle the loggers' folders. The checkpoints' default folder does not move with them.
+
+    All ranks call it.
+    """
+
+    def place() -> None:
+        for callback in trainer.checkpoint_callbacks:
+            resolve = getattr(callback, "_ModelCheckpoint__resolve_ckpt_dir", None)
+            if resolve and getattr(trainer.logger, "_version", None) is not None:
+                callback.dirpath = resolve(trainer)
+        for logger in trainer.loggers:
+            places.place_logger(logger)
+
+    _decided(trainer, place)
 
 
 def place_checkpoints(trainer: Any, places: Places) -> None:
     """Settle the folder of each checkpoint callback that has one. All ranks call it."""
+
+    def place(given: Any) -> Any:
+        if given is None:
+            return None
+        folder = places.folder(given)
+        checkpoints.remove_unfinished(Path(folder))
+        return folder
+
     for callback in trainer.checkpoint_callbacks:
         writes = getattr(callback, "save_top_k", 0) or getattr(callback, "save_last", False)
         if writes and hasattr(callback, "dirpath"):
-            if trainer.is_global_zero and callback.dirpath is not None:
-                callback.dirpath = places.folder(callback.dirpath)
-                checkpoints.remove_unfinished(Path(callback.dirpath))
-            callback.dirpath = trainer.strategy.broadcast(callback.dirpath)
+            callback.dirpath = _decided(trainer, functools.partial(place, callback.dirpath))
+
+
+def reads_torch_files(strategy: Any) -> bool:
+    """Return whether checkpoints are torch's, which can be verified, and not in a user's format."""
+    plugin = strategy.checkpoint_io
+    plugin = getattr(plugin, "checkpoint_io", plugin)  # inside the asynchronous one
+    return type(plugin).load_checkpoint is TorchCheckpointIO.load_checkpoint
 
 
 def is_of_callback(trainer: Any, path: Any) -> bool:
@@ -60,9 +97,7 @@ def _own_log_dir(trainer: Any) -> Any:
     is_placed = hasattr(trainer.logger, "_get_next_version")
     if is_placed or not (_is_learner(trainer) and trainer.strategy.places_log_dir):
         return folder
-    if trainer.is_global_zero:
-        folder = Places.of(trainer.strategy.options).folder(folder)
-    return trainer.strategy.broadcast(folder)
+    return _decided(trainer, lambda: Places.of(trainer.strategy.options).folder(folder))
 
 
 def _search_later(
@@ -81,32 +116,56 @@ def _restore_found(connector: Any, checkpoint_path: Any = None, *args: Any, **kw
     trainer = connector.trainer
     if _is_learner(trainer):
         is_search = isinstance(checkpoint_path, functools.partial)
-        found = given = checkpoint_path() if is_search else checkpoint_path
-        if given and trainer.is_global_zero:
-            places = Places.of(trainer.strategy.options)
-            found = places.to_load(_usable(given, places) if is_search else given)
-        is_decided, found = trainer.strategy.broadcast((is_search or found != given, found))
+        given = checkpoint_path() if is_search else checkpoint_path
+
+        def choose() -> tuple[bool, Any]:
+            found = _usable(trainer, given, is_search) if given else given
+            return is_search or found != given, found
+
+        is_decided, found = _decided(trainer, choose)
         checkpoint_path = found if is_decided else given
     _ORIGINAL["_restore_modules_and_callbacks"](connector, checkpoint_path, *args, **kwargs)
 
 
-def _usable(found: str, places: Places) -> str | None:
-    """Return the checkpoint that a search has found, or the one to take in its place."""
-    path: Path | None = Path(found)
-    if not (path and path.exists()):  # a URL
-        return found
-    if places.is_earlier(path):  # so this learner finds what the script would find alone
-        path = path.parent.with_name(path.name)
-    elif path.is_dir() and not checkpoints.whole(path):  # a node was lost with its shards
-        path = checkpoints.newest_whole(path.parent)
-    return str(path) if path and path.exists() else None
+def _usable(trainer: Any, given: Any, is_search: bool) -> Any:
+    """Return this learner's checkpoint for a path, or the one to take in place of a damaged one.
+
+    Raises:
+        CheckpointRefused: it is damaged, and the script wants no other.
+    """
+    places = Places.of(trainer.strategy.options)
+    if is_search and Path(given).exists() and places.is_earlier(path := Path(given)):
+        given = str(path.parent.with_name(path.name))  # what the script would find alone
+        if not Path(given).exists():
+            return None
+    found = places.to_load(given)
+    path = Path(found)
+    if not path.exists() or not reads_torch_files(trainer.strategy) or checkpoints.whole(path):
+        return found  # Lightning reads a URL, and reports a missing file
+    is_resumed = trainer.state.fn == TrainerFn.FITTING
+    if not (is_search or (is_resumed and _is_last_of_callback(trainer, path))):
+        raise checkpoints.damaged(path)
+    others = (other for other in path.parent.glob("*.ckpt") if other.exists() and other != path)
+    newest = sorted(others, key=lambda other: other.stat().st_mtime_ns, reverse=True)
+    own = [other for other in newest if not places.is_earlier(other)]
+    taken = checkpoints.first_whole([path, *own], checkpoints.whole)
+    return taken and str(taken)
+
+
+def _is_last_of_callback(trainer: Any, path: Path) -> bool:
+    return any(
+        path.stem == getattr(callback, "CHECKPOINT_NAME_LAST", None)
+        and path.parent.resolve()
+        == Path(getattr(callback, "dirpath", None) or os.devnull).resolve()
+        for callback in trainer.checkpoint_callbacks
+    )
 
 
 def _load_own(path: Any, *arguments: Any, **options: Any) -> Any:
-    places = Places.latest()
-    return _ORIGINAL["pl_load"](
-        path if places is None else places.to_load(path), *arguments, **options
-    )
+    if (places := Places.latest()) is not None:
+        path = places.to_load(path)
+        checkpoints.require_whole(path)
+    return _ORIGINAL["pl_load"](path, *arguments, **options)
 
 
 @functools.cache

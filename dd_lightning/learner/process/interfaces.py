@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import json
 import os
 import socket
 import sys
@@ -31,8 +32,7 @@ def gloo_group(timeout: timedelta | None) -> dist.ProcessGroup:
     Raises:
         RuntimeError: the ranks cannot connect. The text names the remedy.
     """
-    routes: list[Route | None] = [None] * dist.get_world_size()
-    dist.all_gather_object(routes, route_to(os.environ.get("MASTER_ADDR", "")))
+    routes = _routes_of_all_ranks()
     interface = os.environ.get(VARIABLE) or interface_of(own_address(routes, dist.get_rank()))
     try:
         with _variable(interface):
@@ -43,6 +43,15 @@ def gloo_group(timeout: timedelta | None) -> dist.ProcessGroup:
             f"one tried {interface or 'the address of its host name'}. Set {VARIABLE} on every "
             f"node to the interface that connects the nodes (`ip -brief address`). {error}"
         ) from error
+
+
+def _routes_of_all_ranks() -> list[Route | None]:
+    """Exchange the routes through the store. A collective of NCCL would take the current GPU, which
+    is GPU 0 on all ranks of a script that does not call `set_device`."""
+    store = dist.PrefixStore("dd_lightning/routes", dist.distributed_c10d._get_default_store())
+    store.set(str(dist.get_rank()), json.dumps(route_to(os.environ.get("MASTER_ADDR", ""))))
+    found = (json.loads(store.get(str(rank))) for rank in range(dist.get_world_size()))
+    return [route and (route[0], route[1]) for route in found]
 
 
 def route_to(host: str) -> Route | None:

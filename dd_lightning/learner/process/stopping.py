@@ -1,12 +1,17 @@
 """How a learner's process ends: by SIGTERM, or with its script.
 
-SIGTERM is only noted. The loop ends between two steps, on all ranks after the same one, with an
-exit code on which schedulers start the learner again.
+SIGTERM is only noted, however often it comes, and SIGHUP counts as SIGTERM. The loop ends between
+two steps, on all ranks after the same one, with an exit code on which schedulers start the learner
+again. From then on the process ignores both signals, since it may be saving.
 """
 
 from __future__ import annotations
 
+import functools
 import logging
+import multiprocessing
+import os
+import select
 import signal
 import sys
 import threading
@@ -36,6 +41,28 @@ def quiet_on_sigterm() -> Iterator[None]:
         raise Terminated(MOVED_CODE if is_started_again(default=False) else LEFT_CODE) from None
 
 
+def _ignore(number: int, frame: FrameType | None) -> None:
+    """Handle SIGTERM in a process that has left its run because of it."""
+
+
+def _hang_up(number: int, frame: FrameType | None) -> None:
+    """Treat SIGHUP as SIGTERM. Printing to a closed terminal would raise before the save."""
+    outputs = select.poll()
+    for descriptor in (1, 2):
+        outputs.register(descriptor, select.POLLHUP)
+    with open(os.devnull, "w") as nowhere:
+        for descriptor, _ in outputs.poll(0):
+            os.dup2(nowhere.fileno(), descriptor)
+    signal.raise_signal(signal.SIGTERM)
+
+
+def _swap(number: int, known: tuple[Any, ...], handler: Any) -> None:
+    """Set a handler in place of a known one. A user's own stays, and so does that of `nohup`."""
+    is_main = threading.current_thread() is threading.main_thread()
+    if is_main and signal.getsignal(number) in known:
+        signal.signal(number, handler)
+
+
 class SignalStop:
     """Handles SIGTERM in a loop that has no handler. A user's own handler stays in charge."""
 
@@ -44,23 +71,23 @@ class SignalStop:
         self.is_agreed = False  # all ranks know that one did
 
     def listen(self) -> None:
-        """Install the handler, unless the user has one."""
-        if _in_main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-            signal.signal(signal.SIGTERM, self._note)
+        """Install the handlers, unless the user has some."""
+        _swap(signal.SIGTERM, (signal.SIG_DFL, _ignore), self._note)
+        _swap(signal.SIGHUP, (signal.SIG_DFL,), _hang_up)
 
     def release(self) -> None:
-        """Undo `listen`."""
-        if _in_main_thread() and signal.getsignal(signal.SIGTERM) == self._note:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        """Undo `listen`, unless the process is ending by a signal."""
+        if self.told or self.is_agreed:
+            _swap(signal.SIGTERM, (self._note,), _ignore)
+        else:
+            _swap(signal.SIGTERM, (self._note,), signal.SIG_DFL)
+            _swap(signal.SIGHUP, (_hang_up,), signal.SIG_DFL)
 
     def obey(self) -> None:
         """Make the loop end after this step."""
         self.is_agreed = True
 
     def _note(self, number: int, frame: FrameType | None) -> None:
-        if self.told:  # a second one: no step has ended since the first
-            self.release()
-            signal.raise_signal(number)
         self.told = True
 
 
@@ -86,6 +113,7 @@ class TrainerStop:
 
     def listen(self) -> None:
         """Take the place of Lightning's handler, if it has registered one; others stay."""
+        _swap(signal.SIGHUP, (signal.SIG_DFL,), _hang_up)
         registered: Any = signal.getsignal(signal.SIGTERM)
         if self._is_group and hasattr(registered, "signal_handlers"):
             registered.signal_handlers = [
@@ -94,7 +122,13 @@ class TrainerStop:
             ]
 
     def release(self) -> None:
-        """Do nothing, because Lightning restores the handlers."""
+        """Choose the handlers that Lightning restores at the end of the fit."""
+        restored = self._connector._original_handlers
+        for number, ours in ((signal.SIGTERM, _ignore), (signal.SIGHUP, _hang_up)):
+            if restored.get(number) in (signal.SIG_DFL, ours):
+                restored[number] = ours if self.told else signal.SIG_DFL
+        if not self.told:
+            _swap(signal.SIGHUP, (_hang_up,), signal.SIG_DFL)
 
     def obey(self) -> None:
         """Make Lightning's loop end before the next batch. Every rank calls this."""
@@ -119,8 +153,42 @@ def at_end_of_script(end: Callable[[BaseException | None], None]) -> None:
     threading._register_atexit(lambda: end(uncaught[-1] if uncaught else None))  # type: ignore[attr-defined]
 
 
-def _in_main_thread() -> bool:
-    return threading.current_thread() is threading.main_thread()
+def relay_to_spawned_ranks(launcher: Any) -> None:
+    """Make a launcher of Lightning's that spawns the ranks pass SIGTERM on, and wait for them.
+
+    The ranks would die with the process that has spawned them.
+    """
+    if hasattr(launcher, "_start_method"):
+        launcher.launch = functools.partial(_launch_relaying, launcher)
+
+
+def _launch_relaying(launcher: Any, *args: Any, **kwargs: Any) -> Any:
+    from torch.multiprocessing import ProcessExitedException
+
+    _swap(signal.SIGTERM, (signal.SIG_DFL, _ignore), _relay)
+    _swap(signal.SIGHUP, (signal.SIG_DFL,), _hang_up)
+    try:
+        return type(launcher).launch(launcher, *args, **kwargs)
+    except ProcessExitedException as error:
+        if error.exit_code not in (LEFT_CODE, MOVED_CODE):
+            raise
+        raise Terminated(error.exit_code) from None
+    finally:
+        _stop_relaying()
+
+
+def _relay(number: int, frame: FrameType | None) -> None:
+    for rank in multiprocessing.active_children():
+        rank.terminate()
+
+
+def _stop_relaying() -> None:
+    if signal.getsignal(signal.SIGTERM) is _relay:
+        _swap(signal.SIGTERM, (_relay,), signal.SIG_DFL)
+        _swap(signal.SIGHUP, (_hang_up,), signal.SIG_DFL)
+
+
+os.register_at_fork(after_in_child=_stop_relaying)
 
 
 def goodbye_after(error: BaseException, is_group: bool) -> str:

@@ -213,7 +213,8 @@ def test_sigterm_ends_the_loop_after_its_step_with_a_code_to_restart_on(syncer, 
         monkeypatch.setenv("DD_RETURNS", returns)
         with pytest.raises(SystemExit) as ended:
             loops.plain(Net(), Rows(0), 9, lambda _: signal.raise_signal(signal.SIGTERM))
-        assert ended.value.code == code and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+        assert ended.value.code == code
+        signal.raise_signal(signal.SIGTERM)  # a repeated one must not end a script that is saving
 
 
 @pytest.mark.parametrize(

@@ -34,4 +34,3 @@ def test_it_exits_with_one_line(syncer, monkeypatch, caplog, loop, stage, return
     with pytest.raises(SystemExit) as ended:
         LOOPS[loop](Net(), Rows(0), 4)
     assert ended.value.code == code and caplog.text.count("stopped by a signal while") == 1
-    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL

@@ -6,6 +6,7 @@ eviction or a wrong setting for a crash.
 
 from __future__ import annotations
 
+import os
 import sys
 
 from torch.distributed import run as torchrun
@@ -13,10 +14,13 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
 from dd_lightning.errors import ExitCode
+from dd_lightning.lab.launch.processes import MOST_LEAVE_S
 
 
 def main(argv: list[str]) -> int:
     """Return 0, or the exit code of the rank that failed first, as a shell would report it."""
+    # torchrun would kill a saving rank after 30 s. The Ray task around it bounds the wait.
+    os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(MOST_LEAVE_S))
     try:
         torchrun.run(torchrun.parse_args(argv))
     except ChildFailedError as error:

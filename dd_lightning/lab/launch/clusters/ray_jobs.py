@@ -23,7 +23,12 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.jobs.restarts import RESTART, Restarts
-from dd_lightning.lab.launch.processes import Child, scrubbed_environment
+from dd_lightning.lab.launch.processes import (
+    MOST_LEAVE_S,
+    Child,
+    end_learners,
+    scrubbed_environment,
+)
 from dd_lightning.lab.launch.supervision import FINISHED_CODE, MOVED_CODE
 
 EVICTED = (MOVED_CODE, -signal.SIGTERM)
@@ -138,10 +143,16 @@ class Job:
         variables = {**self.environment, "DD_RETURNS": "true"}  # Ray starts it again
         began_s = time.monotonic()
         child = Child(self.name, shell, self.log, scrubbed_environment(self.threads, variables))
-        while (code := child.wait(WAIT_S)) is None:
-            pass
-        child.kill()  # what it may have started itself
+        try:
+            while (code := child.wait(WAIT_S)) is None:
+                pass
+        finally:  # Ray raises KeyboardInterrupt in a task that is cancelled
+            end_learners([child], self._log)
         return code, time.monotonic() - began_s
+
+    def _log(self, line: str) -> None:
+        with self.log.open("a") as file:
+            print(line, file=file)
 
     def _start_on(self, nodes: Nodes) -> tuple[int, float]:
         """Run the process once on several nodes, and return the exit code and the seconds.
@@ -163,6 +174,7 @@ class Job:
             }
             return ray.remote(function).options(**task_options)
 
+        running: list[Any] = []
         try:
             ray.get(group.ready())
             host, port = ray.get(on(0, _free_address).remote())
@@ -175,6 +187,9 @@ class Job:
                 code, seconds = ray.get(done)
                 if code != FINISHED_CODE or not running:
                     return code, seconds
+        except KeyboardInterrupt:  # the parts are cancelled with this task, and are saving
+            ray.wait(running, num_returns=len(running), timeout=MOST_LEAVE_S)
+            raise
         except LOST as error:
             raise ProcessDied(f"{self.name} has lost a node: {error}") from None
         finally:

@@ -19,6 +19,7 @@ from dd_lightning.lab.launch.clusters.job_memory import with_learner_memory
 from dd_lightning.lab.launch.clusters.syncer_job import syncer_options
 from dd_lightning.lab.launch.engine import RunProcesses, learner_job, syncer_job
 from dd_lightning.lab.launch.jobs import restarts
+from dd_lightning.lab.launch.processes import MOST_LEAVE_S
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
 
@@ -27,6 +28,14 @@ LEARNER = "learner"  # and of a learner's
 SHARD = "shard"  # the job array of the syncers after the first
 IDS = "ids"  # folder with an empty file for each job, as learner-4711
 FATE_FILE = "fate.sh"
+WARNED = "warned"  # in IDS, begins the name of a file for each start whose time limit is near
+ENDING_LEARNERS = (  # the options of each call of scancel; at USR2 a job saves, and ends for good
+    ("--state=PENDING",),
+    ("--state=SUSPENDED",),
+    ("--state=RUNNING", "--batch", "--signal=USR2"),
+)
+WARNING_S = 60  # before the time limit; also Slurm's default
+REQUEUE_S = 10  # before the time limit, a job is requeued even if it is still saving
 TASK = "\0"  # stands for the number of the array's task until a text is quoted
 
 # A requeue is counted at once, and a cancelled job keeps its count. A preemption with a GraceTime
@@ -38,23 +47,37 @@ job=$(SLURM_TIME_FORMAT=standard scontrol -o show job "$DD_JOB") || { echo unkno
 case $job in
   *" Restarts=$((${SLURM_RESTART_COUNT:-0} + 1)) "*) echo requeued;;
   *" JobState=RUNNING "*" Requeue=1 "*" PreemptTime="[0-9]*) echo preempted;;
-  *" JobState=RUNNING "*) echo running; exit 1;;
+  *" JobState=RUNNING "*) [ -e "$DD_WARNED" ] || { echo running; exit 1; }; echo preempted;;
   *) echo cancelled; exit 1;;
 esac
 """
 # A crash is started again on the nodes that the job has. A lost node, preemption and the time limit
-# (of which USR1 tells a minute before) are a requeue.
+# (of which USR1 tells a minute before) are a requeue. Slurm kills a job 30 s after it is requeued
+# or cancelled, so `end_step` first sends SIGTERM alone, and does either only after a time.
 SCRIPT = """\
 #!/bin/bash
 {options}
 # {about}
 {variables}
 export DD_RETURNS={returns}
+export DD_WARNED={warned}-$DD_JOB-${{SLURM_RESTART_COUNT:-0}}
 [ -z "$SLURM_CPUS_PER_TASK" ] || export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
 {setup}
 patiently() {{ for pause in 2 8 30 60; do "$@" && return; sleep $pause; done; "$@"; }}
 ask() {{ fate=$(sh {fate}); [ "$fate" != unknown ]; }}
-trap 'signalled=1; patiently scontrol requeue "$DD_JOB"' USR1
+end_step() {{
+  local until=$((SECONDS + $1)) next=0; shift
+  while [ $SECONDS -lt $until ]; do  # again and again, since the step may be only starting
+    [ $SECONDS -lt $next ] || {{ scancel --quiet --signal=TERM "$DD_JOB"; next=$((SECONDS + 30)); }}
+    sleep 1
+  done
+  echo "$(date +%T) it has not ended in time, and may be killed before it has saved"
+  patiently "$@" "$DD_JOB"
+}}
+timers=()
+trap 'signalled=1; : > "$DD_WARNED"; end_step {save_s} scontrol requeue & timers+=($!)' USR1
+trap 'signalled=1 leaves=1; rm -f "$DD_WARNED"; end_step {leave_s} scancel & timers+=($!)' USR2
+trap 'kill "${{timers[@]}}" 2>/dev/null' EXIT
 trap 'signalled=1' TERM
 starts=()
 while :; do
@@ -64,6 +87,7 @@ while :; do
   while [ "$signalled" ]; do signalled=; wait $step; code=$?; done  # a signal ends `wait` early
   echo "$(date +%T) ended with $code on $SLURM_JOB_NODELIST"
   patiently ask
+  [ -z "$leaves" ] || fate=cancelled
   case $fate in
     requeued) exit 75;;
     preempted) patiently scontrol requeue "$DD_JOB"; exit 75;;
@@ -114,7 +138,7 @@ class BatchScripts:
             "output": f"{logs}/{HEAD}.log" if part == HEAD else f"{logs}/{LEARNER}-%a.log",
             "open_mode": "append",
             "requeue": True,
-            "signal": "B:USR1@60",
+            "signal": f"B:USR1@{WARNING_S}",
         }
         if part == HEAD:
             return defaults | {"ntasks": 1} | user_options
@@ -141,10 +165,14 @@ class BatchScripts:
     def head(self) -> str:
         """Return the script of the syncer's job."""
         ids = shlex.quote(str(self._folder / IDS))
+        ways: dict[str, Sequence[tuple[str, ...]]] = {LEARNER: ENDING_LEARNERS}
+        if self._processes.syncers:
+            ways[SHARD] = [()]
         cancel = [
-            f'for id in {ids}/{part}-*; do scancel --quiet "${{id##*-}}"; done\n'
-            f"scancel --quiet --name={self._names[part]}"
-            for part in ((LEARNER, SHARD) if self._processes.syncers else (LEARNER,))
+            f'for id in {ids}/{part}-*; do {scancel} "${{id##*-}}"; done\n'
+            f"{scancel} --name={self._names[part]}"
+            for part in ways
+            for scancel in (shlex.join(["scancel", "--quiet", *way]) for way in ways[part])
         ]
         return self._script(
             HEAD,
@@ -194,8 +222,14 @@ class BatchScripts:
         fate = shlex.quote(str(self._folder / FATE_FILE))
         launcher = self._settings.launcher
         limits = (str(launcher.max_restarts), str(launcher.restart_after_s))
+        options = self.options(part)
+        seconds = str(options.get("signal")).partition("@")[2]
+        warning_s = int(seconds) if seconds.isdecimal() else WARNING_S
         return SCRIPT.format(
-            options=sbatch_options(self.options(part)),
+            options=sbatch_options(options),
+            warned=shlex.quote(str(self._folder / IDS / WARNED)),
+            save_s=max(0, warning_s - REQUEUE_S),
+            leave_s=MOST_LEAVE_S,
             fate=fate,
             returns=shlex.quote(f"sh {fate} >/dev/null"),
             setup=launcher.setup.rstrip(),

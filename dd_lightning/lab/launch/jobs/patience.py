@@ -5,7 +5,9 @@ It runs out only while the watched processes read and write next to nothing.
 
 from __future__ import annotations
 
+import contextlib
 import mmap
+import os
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -14,6 +16,7 @@ from dd_lightning.protocol.saving.checkpoint_interval import DISK_RATE
 
 AT_START_BYTES = 1 << 18  # more than a process that hangs before it serves writes to its log
 AT_END_BYTES = 1 << 25  # more than one that only serves writes to its status and its tape
+WRITTEN_BYTES = 1 << 20  # more than a learner that saves nothing writes to its log
 MOST_CACHED_BYTES = 1 << 38  # that the kernel may still have to write when a file is complete
 
 
@@ -30,6 +33,31 @@ def bytes_moved(pid: int) -> tuple[int, int]:
         return 0, 0
 
 
+def family(leader: int) -> set[int]:
+    """Return the living processes of a session, and those that they have started in others."""
+    found = set()
+    for pid in (int(entry.name) for entry in Path("/proc").glob("[0-9]*")):
+        with contextlib.suppress(OSError):
+            if os.getsid(pid) == leader:
+                found.add(pid)
+    waiting = list(found)
+    while waiting:  # torchrun gives each rank a session
+        with contextlib.suppress(OSError):
+            for listed in Path(f"/proc/{waiting.pop()}/task").glob("*/children"):
+                children = set(map(int, listed.read_text().split())) - found
+                found |= children
+                waiting += children
+    return {pid for pid in found if _has_memory(pid)}
+
+
+def _has_memory(pid: int) -> bool:
+    """Return False for a process that has ended, also if nobody has reaped it yet."""
+    try:
+        return not Path(f"/proc/{pid}/statm").read_text().startswith("0 ")
+    except OSError:
+        return False
+
+
 class Patience:
     """Runs out when some processes have moved less than `least_bytes` for `timeout_s`.
 
@@ -37,6 +65,7 @@ class Patience:
 
     Args:
         moved: returns `bytes_moved` of each of the processes.
+        least_written: so many written bytes are progress too, as on a very slow disk.
     """
 
     def __init__(
@@ -45,6 +74,7 @@ class Patience:
         moved: Callable[[], list[tuple[int, int]]],
         least_bytes: int = AT_END_BYTES,
         clock: Callable[[], float] = time.monotonic,
+        least_written: int = AT_END_BYTES,
     ) -> None:
         self._timeout_s = timeout_s
         self._moved = moved
@@ -52,6 +82,8 @@ class Patience:
         self._clock = clock
         self._until_s = clock() + timeout_s
         self._seen, self._written_before = self._count()
+        self._least_written = least_written
+        self._written = self._written_before
 
     def _count(self) -> tuple[int, int]:
         by_process = self._moved()
@@ -61,8 +93,10 @@ class Patience:
         """Look at the processes, and return whether to give them up."""
         now = self._clock()
         (moved, written) = self._count()
-        if abs(moved - self._seen) >= self._least_bytes:  # it falls when one of them ends
+        has_written = abs(written - self._written) >= self._least_written
+        if has_written or abs(moved - self._seen) >= self._least_bytes:  # they fall when one ends
             cached = min(max(0, written - self._written_before), MOST_CACHED_BYTES)
             self._seen = moved
+            self._written = written
             self._until_s = max(self._until_s, now + self._timeout_s + cached / DISK_RATE)
         return now > self._until_s
