@@ -33,6 +33,7 @@ study.x_label: The label of that axis. `null` takes the setting's name.
 task.data.caption_column: The column of a table that holds the caption. `null` tries the usual names.
 task.data.image_column: The column of a table that holds the image. `null` tries the usual names.
 task.data.classes: The classes of the `zero_shot` images. `null` takes them from the data.
+task.data.encoding: The encoding of text files that have no byte order mark, such as `cp1252` or `shift_jis`.
 task.data.group_losses: Whether the validation also logs a loss for each group of samples.
 task.data.pin_memory: Whether batches use pinned memory. `null` pins them when training on a GPU.
 task.data.split: How the samples are split between learners, such as `iid` or `dirichlet`.

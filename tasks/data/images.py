@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 import io
 import os
 import re
@@ -29,6 +30,7 @@ from .conversations import (
     text_of,
     with_images,
 )
+from .encodings import UTF8, decode_text
 from .files import IMAGE_SUFFIXES, File, keep
 from .formats.by_suffix import images_by_suffix
 from .formats.choice import choose
@@ -44,9 +46,7 @@ from .records import (
     Unfit,
     UnfitFile,
     check_split,
-    decode_text,
     open_chunks,
-    wide_encoding,
 )
 from .splits import TRAIN
 
@@ -61,7 +61,7 @@ IMAGE_COLUMNS = (
 STORED_IMAGE_COLUMNS = ("image", "images", "img", "jpg", "png", "webp")
 CAPTION_COLUMNS = ("caption", "title", "text", "txt", "captions", "sentences", "comment")
 LABEL_COLUMNS = ("label", "labels", "fine_label", "cls", "class")
-_HALF_CHARACTER = re.compile("[\ud800-\udc7f\udd00-\udfff]")  # of JSON; the others are stray bytes
+_HALF_CHARACTER = re.compile("[\ud800-\udfff]")  # which JSON can hold
 
 
 class Example(NamedTuple):
@@ -101,9 +101,8 @@ def decode_image(encoded: bytes) -> Image:
         if Image.MAX_IMAGE_PIXELS and image.width * image.height > Image.MAX_IMAGE_PIXELS:
             raise Image.DecompressionBombError(f"{image.width} x {image.height} pixels")
         image.load()
-        if "exif" in image.info:  # TIFF turns itself
-            with suppress(Exception):  # broken EXIF, whatever it raises, leaves the pixels good
-                ImageOps.exif_transpose(image, in_place=True)
+        with suppress(Exception):  # broken EXIF, whatever it raises, leaves the pixels good
+            ImageOps.exif_transpose(image, in_place=True)
     except (Image.DecompressionBombError, Image.DecompressionBombWarning) as error:
         raise BadSample("too large an image", error) from None
     except Image.UnidentifiedImageError:
@@ -113,6 +112,8 @@ def decode_image(encoded: bytes) -> Image:
     if image.mode.startswith("I") or image.mode == "F":  # `convert` would clip these
         values = np.asarray(image, dtype=np.float32)
         white = 65535.0 if image.mode != "F" else 1.0
+        if (image.format, image.mode) == ("TIFF", "I"):  # no picture uses the range of 32 bits
+            white = 255.0
         grey = np.nan_to_num(values * (255 / max(white, float(np.nanmax(values)))))
         image = Image.fromarray(grey.clip(0, 255).round().astype(np.uint8))
     elif image.has_transparency_data:
@@ -161,6 +162,7 @@ class ImageFormats:
             key of the sample's `json`, which is then read instead of its `txt`.
         decodes: whether loading a record also decodes its image into `Example.image`.
         image_folder: see `ImageFinder`.
+        encoding: of text without a byte order mark, as `check_encoding` names it.
     """
 
     classes: tuple[str, ...] | None = None
@@ -168,6 +170,7 @@ class ImageFormats:
     caption_column: str | None = None
     decodes: bool = False
     image_folder: str | None = None
+    encoding: str = UTF8
 
     def select(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
         """Return the files that hold the images or name them; see `choose`."""
@@ -189,7 +192,8 @@ class ImageFormats:
             self._from_row, file, ImageFinder(file, self.image_folder)
         )
         decode = partial(_decoded, decode) if self.decodes else decode
-        return file_format.open(file, Reading(decode, self._columns, self._image_path))
+        reading = Reading(decode, self._columns, self._image_path, encoding=self.encoding)
+        return file_format.open(file, reading)
 
     def stored_classes(self, file: File) -> tuple[str, ...]:
         """Return the names that a file of `datasets` gives to its labels, if any."""
@@ -223,7 +227,7 @@ class ImageFormats:
     def _from_file(self, file: File) -> Example:
         if self.classes is None:
             caption = read_file(os.path.splitext(file.url)[0] + ".txt", "no caption")
-            return _captioned(read_file(file.url, "no such image"), caption)
+            return _captioned(read_file(file.url, "no such image"), caption, self.encoding)
         if (label := self._labels.get(class_of(file))) is None:
             raise BadSample("of a class that training has not", class_of(file))
         return Example(read_file(file.url, "no such image"), label=label)
@@ -233,7 +237,7 @@ class ImageFormats:
         images = images_of(fields)
         key = self.caption_column
         plain = fields.get("txt" if self.classes is None else "cls") if key is None else None
-        row = {} if plain else parse_row(fields.get("json", b"{}"))[0]
+        row = {} if plain or "json" not in fields else parse_row(fields["json"], self.encoding)[0]
         if self.classes is None and plain is None and (conversation := self._conversation(row)):
             return _conversation(read_messages(conversation), images)
         if len(images) != 1:
@@ -246,7 +250,7 @@ class ImageFormats:
         if plain is None and row.get(key or "") is None:
             where = "txt, or task.data.caption_column for a key" if key is None else repr(key)
             raise Unfit("no caption", f"it holds {sorted(fields)}; needed: {where} of json")
-        return _captioned(images[0], _caption_lines(row[key or ""]) if plain is None else plain)
+        return _captioned(images[0], row[key or ""] if plain is None else plain, self.encoding)
 
     def _from_row(self, file: File, finder: ImageFinder, row: Row) -> Example:
         """Decode a row of a table or of a JSON file."""
@@ -266,7 +270,7 @@ class ImageFormats:
             raise BadSample("no image", f"{len(cells)} for one caption or class")
         if self.classes is not None:
             return Example(finder.read(cells[0]), label=self._label(row[targets[0]]))
-        return _captioned(finder.read(cells[0]), _caption_lines(row[targets[0]]))
+        return _captioned(finder.read(cells[0]), row[targets[0]], self.encoding)
 
     def _conversation(self, row: Row) -> Row | None:
         """Return the cells of the row's conversation; None where it has a caption instead."""
@@ -350,20 +354,14 @@ def _conversation(messages: Messages, images: Sequence[bytes]) -> Example:
     return Example(images[0] if images else b"", answers, messages=messages, more=tuple(images[1:]))
 
 
-def _caption_lines(cell: Any) -> bytes:
-    """Return a caption, or each caption of a list, as one line."""
-    captions = cell if isinstance(cell, list) else [cell]
-    if not all(isinstance(caption, str) for caption in captions):
+def _captioned(image: bytes, cell: Any, encoding: str = UTF8) -> Example:
+    """Pair an image with a caption, a file's bytes or a list of captions. Each becomes one line."""
+    cell = decode_text(cell, encoding) if isinstance(cell, bytes) else cell
+    given = cell if isinstance(cell, list) else [cell]
+    if not all(isinstance(caption, str) for caption in given):
         raise BadSample("no string", "needed is a caption, a list of them, or a conversation")
-    lines = (" ".join(_HALF_CHARACTER.sub("?", caption).split()) for caption in captions)
-    return "\n".join(lines).encode(errors="surrogateescape")
-
-
-def _captioned(image: bytes, caption: bytes) -> Example:
-    if encoding := wide_encoding(caption[:256]):
-        caption = caption.decode(encoding, "replace").encode()
-    text, repaired = decode_text(caption)
-    lines = tuple(" ".join(words) for line in text.split("\n") if (words := line.split()))
-    if not lines:
+    lines = (" ".join(_HALF_CHARACTER.sub("?", caption).split()) for caption in given)
+    captions = tuple(line for line in lines if html.unescape(line).strip())  # as of `&nbsp;`
+    if not captions:
         raise BadSample("empty caption")
-    return Example(image, lines, repaired=repaired)
+    return Example(image, captions)

@@ -24,7 +24,7 @@ from .web import shown
 
 # Ends the name of a prepared folder where an earlier version made other files of the same source.
 # Clean input gives the same samples as then, so a position in a checkpoint holds without it.
-REVISION = "-r2"
+REVISION = "-r3"
 MAX_BYTES = 2e9  # of the files: all is hashed and read, and what is used is held in memory
 LIMIT = "DD_MAX_PREPARED_BYTES"  # in the environment, instead of it
 SETTLED_S = 2.0  # a file written since then may be written again without a later time
@@ -43,6 +43,7 @@ class OwnFiles:
 
     def __init__(self, path: str, formats: Formats) -> None:
         self.path = shown(path)
+        self.formats = formats
         self.listed = Account()
         files = formats.select_by_suffix(
             list_files(path, SETTING, self.listed), SETTING, self.listed

@@ -6,7 +6,6 @@ chunk has a fixed place in [0, 1), so parts that do not overlap share no record 
 
 from __future__ import annotations
 
-import codecs
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,7 +27,6 @@ MAX_SKIPPED = 0.1  # share of bad samples, and of damaged files, above which rea
 TOLERATED = {"samples": 20, "files": 2}  # so few may be bad whatever their share
 MAX_REMEMBERED = 1_000_000  # bad samples that are not counted again in a later epoch
 MAX_WARNINGS = 10
-NOT_UTF8 = "not UTF-8, read as Windows-1252"
 SPLIT = "split"  # the column that says of each row what it is for
 _LFS = b"version https://git-lfs"  # begins the 130 bytes that a clone has in place of a file
 _GOLDEN = (math.sqrt(5) - 1) / 2
@@ -296,42 +294,6 @@ def read_all(
                         yield file, record.name, loaded
     if is_empty:
         raise inspector.nothing_read()
-
-
-def wide_encoding(head: bytes) -> str | None:
-    """Return the codec's name if `head` begins a text in UTF-16 or UTF-32, and None otherwise."""
-    if head.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return "utf-32"
-    if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    # Without a byte order mark, spaces show UTF-16 by their zero byte.
-    even_zeros = head[0::2].count(0)
-    odd_zeros = head[1::2].count(0)
-    if max(even_zeros, odd_zeros) > max(4, len(head) // 16, 8 * min(even_zeros, odd_zeros)):
-        return "utf-16-le" if odd_zeros > even_zeros else "utf-16-be"
-    return None
-
-
-def decode_text(content: bytes) -> tuple[str, tuple[str, ...]]:
-    """Return the text with `\\n` line ends and no byte order mark, and what was repaired."""
-    try:
-        text = content.decode("utf-8-sig")
-        repaired = tuple[str, ...]()
-    except UnicodeDecodeError:
-        text = content.decode("utf-8-sig", "dd_lightning.cp1252")
-        repaired = (NOT_UTF8,)
-    if "\r" in text:
-        text = text.replace("\r\n", "\n").replace("\r", "\n")
-    return text, repaired
-
-
-def _as_cp1252(error: UnicodeError) -> tuple[str, int]:
-    """Decode only the invalid bytes as cp1252, so that one stray byte does not spoil the rest."""
-    assert isinstance(error, UnicodeDecodeError)
-    return error.object[error.start : error.end].decode("cp1252", "replace"), error.end
-
-
-codecs.register_error("dd_lightning.cp1252", _as_cp1252)
 
 
 def check_split(file: File, split: object) -> None:

@@ -24,6 +24,7 @@ from .conversations import (
     spellings,
     text_of,
 )
+from .encodings import UTF8, decode_text
 from .files import File
 from .formats.by_suffix import text_by_suffix
 from .formats.choice import choose
@@ -38,7 +39,6 @@ from .records import (
     UnfitFile,
     Unused,
     check_split,
-    decode_text,
 )
 
 CHUNK_BYTES = 2**23
@@ -74,12 +74,14 @@ class TextFormats:
             `vocabulary` and the ids.
         passage_bytes: a file of plain text is one document, or several of at most this size.
         vocabulary: the vocabulary size, or 0 if it is unknown.
+        encoding: of text without a byte order mark, as `check_encoding` names it.
     """
 
     field: str = "text"
     token_dtype: str | None = None
     passage_bytes: int = PASSAGE_BYTES
     vocabulary: int = 0
+    encoding: str = UTF8
 
     def select(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
         """Return the files that hold the text; see `choose`."""
@@ -96,7 +98,13 @@ class TextFormats:
         file_format = format_of(file, TEXT) or PLAIN
         decoders: dict[Any, Callable[[Any], Text]] = {PLAIN: _from_plain, TOKENS: Text}
         decode = decoders.get(file_format) or partial(self._from_row, file)
-        options = (CHUNK_BYTES, self.passage_bytes, self.token_dtype, self.vocabulary)
+        options = (
+            CHUNK_BYTES,
+            self.passage_bytes,
+            self.token_dtype,
+            self.vocabulary,
+            self.encoding,
+        )
         return file_format.open(file, Reading(decode, self._columns, None, *options))
 
     def _main_column(self, names: Collection[str]) -> str | None:
@@ -139,12 +147,7 @@ class TextFormats:
             return _from_conversation(row if main is None else row | {"messages": cell})
         if isinstance(cell, list | np.ndarray):
             return _from_ids(cell, row)
-        if isinstance(cell, str) and file.has_suffix(".csv", ".tsv"):  # may hold stray bytes
-            cell = cell.encode(errors="surrogateescape")
-        try:
-            return _from_value(cell.decode() if isinstance(cell, bytes) else cell)
-        except UnicodeDecodeError:
-            return _from_plain(cell)
+        return _from_value(decode_text(cell, self.encoding) if isinstance(cell, bytes) else cell)
 
 
 def _from_conversation(row: Row) -> Text:
@@ -186,10 +189,7 @@ def _integers(cell: Any) -> np.ndarray | None:
 
 
 def _from_plain(content: bytes) -> Text:
-    if content.count(0) > max(8, len(content) // 16):
-        raise BadSample("binary, no text")
-    text, repaired = decode_text(content)
-    return Text(_from_value(text).content, repaired)
+    return _from_value(decode_text(content))
 
 
 def _from_value(value: object) -> Text:

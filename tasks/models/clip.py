@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from dd_lightning.errors import SettingError
+from dd_lightning.tasks.data.records import BadSample
 
 from . import hub
 from .base import ONLY_A_BOUND, Batch, PretrainingModule, Sums
@@ -142,7 +143,7 @@ class CLIPModule(PretrainingModule):
                 text["hf_tokenizer_name"], length, **text["tokenizer_kwargs"]
             )
         self.encode_caption: Callable[[str], tuple[Tensor, bool]] = functools.partial(
-            _encode_caption, self.tokenizer
+            _encode_caption, self.tokenizer, int(self.tokenizer([""], output_mask=True)[1].sum())
         )
         self._pairs: list[tuple[Tensor, ...]] = []  # of a validation: embeddings, and keys
         self._class_embeddings: Tensor | None = None
@@ -536,9 +537,15 @@ def _checked_weights(
     raise SettingError(f"pretrained is {pretrained!r}; allowed for this model: {allowed}.")
 
 
-def _encode_caption(tokenizer: Any, text: str) -> tuple[Tensor, bool]:
-    """Return the ids of a caption, padded to the context length, and whether it was cut."""
+def _encode_caption(tokenizer: Any, special: int, text: str) -> tuple[Tensor, bool]:
+    """Return the ids of a caption, padded to the context length, and whether it was cut.
+
+    Raises:
+        BadSample: it has only the `special` tokens that an empty text has too.
+    """
     ids, mask = tokenizer([text], output_mask=True)
+    if mask.sum() <= special and not mask.all():
+        raise BadSample("caption without tokens", repr(text[:40]))
     if not mask.all():
         return ids[0], False
     _, longer = tokenizer([text], context_length=ids.shape[1] + 1, output_mask=True)

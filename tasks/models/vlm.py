@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from dd_lightning.errors import SettingError
 from dd_lightning.records.quality import SWAPPED
+from dd_lightning.tasks.data.records import BadSample
 
 from . import hub
 from .base import Batch, PretrainingModule, Sums
@@ -546,5 +547,7 @@ def _pixel_values(image_processor: Any, image: Any) -> Tensor:
 def _encode_caption(tokenizer: Any, image_id: int, length: int, text: str) -> tuple[Tensor, bool]:
     """Return a caption as `length` ids, padded with -100, and whether it was cut."""
     ids = [token for token in tokenizer.encode(text, add_special_tokens=False) if token != image_id]
+    if not ids:
+        raise BadSample("caption without tokens", repr(text[:40]))
     ids.append(tokenizer.eos_token_id)
     return torch.tensor((ids + [IGNORED] * length)[:length]), len(ids) > length

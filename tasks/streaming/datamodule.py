@@ -21,6 +21,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.host.cores import cores_of_rank
 from dd_lightning.records import ACCOUNT, Account
 from dd_lightning.tasks.data import StreamPlan
+from dd_lightning.tasks.data.encodings import UTF8, check_encoding
 from dd_lightning.tasks.data.hub_datasets import share_listings
 from dd_lightning.tasks.data.records import MAX_SKIPPED, Formats, Inspector
 from dd_lightning.tasks.group_losses import in_named_set
@@ -89,6 +90,7 @@ class StreamDataModule(pl.LightningDataModule):
         shuffle_bytes: the most memory that `shuffle_buffer` takes in a reader.
         order: "mixed", or "sequential": the files, order and held-out part of 0.2.0.
         pin_memory: whether batches use pinned memory. None pins them when training on a GPU.
+        encoding: the encoding of text files that have no byte order mark.
     """
 
     auto_workers = 8
@@ -108,6 +110,7 @@ class StreamDataModule(pl.LightningDataModule):
         shuffle_bytes: int = SHUFFLE_BYTES,
         order: str = MIXED,
         pin_memory: bool | None = None,
+        encoding: str = UTF8,
     ) -> None:
         super().__init__()
         self.prepare_data_per_node = False  # see `setup`
@@ -119,6 +122,7 @@ class StreamDataModule(pl.LightningDataModule):
         self.num_workers = num_workers
         self.order = order
         self.pin_memory = pin_memory
+        self.encoding = check_encoding(encoding)
         self.shuffle_bytes = whole_number("shuffle_bytes", shuffle_bytes)
         self.seed = whole_number("seed", seed)
         self.shuffle_buffer = whole_number("shuffle_buffer", shuffle_buffer)

@@ -31,6 +31,7 @@ from .stream import Item, RecordStream
 log = logging.getLogger(__name__)
 SORTED_RUN = 500  # so many images of one class in a row show that mixing has failed
 Transform = Callable[[Any], Tensor]  # of a PIL image in RGB
+EncodeCaption = Callable[[str], tuple[Tensor, bool]]
 
 
 class Sample(NamedTuple):
@@ -41,6 +42,7 @@ class Sample(NamedTuple):
             encoded bytes if those are smaller.
         tokens: ids and labels of a conversation, `[2, length]`.
         cuts: descriptions of what was cut from the sample, for the `Account`.
+        encoded: what `encode_caption` gives for the caption, if it has been called.
     """
 
     name: str
@@ -50,6 +52,7 @@ class Sample(NamedTuple):
     label: int
     tokens: np.ndarray | None
     cuts: set[str]
+    encoded: tuple[Tensor, bool] | None = None
 
 
 class ImageFeed(Feed):
@@ -58,6 +61,7 @@ class ImageFeed(Feed):
     Args:
         chat: the function that tokenizes a conversation. If None, the answers of a conversation
             about one image serve as its captions.
+        encode_caption: tokenizes a caption, and raises BadSample for one without tokens.
     """
 
     exact_samples = 5000
@@ -69,10 +73,12 @@ class ImageFeed(Feed):
         epochs: int | None,
         transform: Transform,
         chat: EncodeConversation | None = None,
+        encode_caption: EncodeCaption | None = None,
     ) -> None:
         super().__init__(stream, inspector, epochs)
         self._transform = transform
         self._chat = chat
+        self._encode_caption = encode_caption
         self._last_label = -1
         self._same_in_a_row = 0
 
@@ -117,12 +123,15 @@ class ImageFeed(Feed):
         elif example.messages:
             cuts = ["conversation: each epoch takes one answer as the caption"]
         elif len(example.captions) > 1:
-            cuts = ["caption of several lines: each epoch takes one"]
+            cuts = ["several captions: each epoch takes one"]
         # An image with several captions gets the next one in each epoch.
         epoch = item.position.epoch
         caption = example.captions[epoch % len(example.captions)] if example.captions else ""
+        encode = self._encode_caption
+        encoded = encode(caption) if encode and caption and tokens is None else None
         pixels = [self._pixels(image) if decodes else image for image in encoded_images]
-        return Sample(item.record.name, epoch, pixels, caption, example.label, tokens, set(cuts))
+        name = item.record.name
+        return Sample(name, epoch, pixels, caption, example.label, tokens, set(cuts), encoded)
 
     def _pixels(self, stored: bytes) -> Tensor | bytes:
         """Decode and transform an image. For validation, keep its bytes if they are smaller."""
@@ -158,7 +167,7 @@ class ImageCollate:
     """
 
     transform: Transform
-    encode_caption: Callable[[str], tuple[Tensor, bool]] | None = None
+    encode_caption: EncodeCaption | None = None
     class_names: tuple[str, ...] = ()
     chat: EncodeConversation | None = None
 
@@ -176,7 +185,7 @@ class ImageCollate:
             return batch | self._conversations(samples)
         if self.encode_caption is None:
             return batch | {"labels": torch.tensor([sample.label for sample in samples])}
-        rows = [self.encode_caption(sample.caption) for sample in samples]
+        rows = [sample.encoded or self.encode_caption(sample.caption) for sample in samples]
         for sample, (ids, was_cut) in zip(samples, rows, strict=True):
             if was_cut:
                 sample.cuts.add(f"caption of more than {len(ids)} tokens")

@@ -40,7 +40,12 @@ class _ImageDataModule(StreamDataModule):
 
     def _images(self, sources: Sequence[Source], formats: ImageFormats, train: bool) -> Ingredient:
         transform = self.from_module("image_transform")(train)
-        feed = partial(ImageFeed, transform=transform, chat=self.offered("encode_conversation"))
+        feed = partial(
+            ImageFeed,
+            transform=transform,
+            chat=self.offered("encode_conversation"),
+            encode_caption=self.offered("encode_caption"),
+        )
         return Ingredient(sources, formats, feed, self.batch_size)
 
     def _collate(self, train: bool, **more: Any) -> ImageCollate:
@@ -85,7 +90,7 @@ class ClassStreamDataModule(_ImageDataModule):
 
     @property
     def formats(self) -> ImageFormats:
-        return ImageFormats(self.classes, *self._columns)
+        return ImageFormats(self.classes, *self._columns, encoding=self.encoding)
 
     def recipe(self) -> Recipe:
         images = self._images(self.sources.train, self.formats, train=True)
@@ -115,7 +120,8 @@ class ClassStreamDataModule(_ImageDataModule):
 class CaptionStreamDataModule(_ImageDataModule):
     """Batches `{"pixel_values": [B, 3, H, W], "input_ids": [B, T]}`, of images with captions.
 
-    The LightningModule also gives `encode_caption(text) -> (ids [T], whether it was cut)`.
+    The LightningModule also gives `encode_caption(text) -> (ids [T], whether it was cut)`, which
+    may raise BadSample.
 
     If it has `encode_conversation(messages)`, a batch with conversations has `input_ids`, `labels`
     and `attention_mask`, all `[B, L]`, and the `pixel_values` of all its images, if it has any.
@@ -155,8 +161,10 @@ class CaptionStreamDataModule(_ImageDataModule):
         self._classes = classes
         self.text_batch_size = whole_number("text_batch_size", text_batch_size)
         self.text_length = whole_number("text_length", text_length)
-        self._formats = ImageFormats(None, image_column, caption_column, image_folder=image_folder)
-        self._text_formats = TextFormats(text_field)
+        self._formats = ImageFormats(
+            None, image_column, caption_column, image_folder=image_folder, encoding=self.encoding
+        )
+        self._text_formats = TextFormats(text_field, encoding=self.encoding)
         self._text_sources: list[Source] = []
         self._zero_shot_sources: list[Source] = []
 

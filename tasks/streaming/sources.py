@@ -14,6 +14,7 @@ from typing import Any
 
 from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
+from dd_lightning.tasks.data.encodings import decode_text
 from dd_lightning.tasks.data.fetch import open_file
 from dd_lightning.tasks.data.files import (
     IMAGE_SUFFIXES,
@@ -27,8 +28,8 @@ from dd_lightning.tasks.data.files import (
 from dd_lightning.tasks.data.hub_datasets import dataset_files, is_hub_name
 from dd_lightning.tasks.data.images import ImageFormats, folder_classes
 from dd_lightning.tasks.data.records import (
+    BadSample,
     Formats,
-    decode_text,
 )
 from dd_lightning.tasks.data.splits import TEST, TRAIN, VALIDATION
 from dd_lightning.tasks.data.web import shown
@@ -179,17 +180,22 @@ def _stored_classes(
         return folder_classes(files)
     if names := formats.stored_classes(files[0]):
         return names
+    content = b""
     if not files[0].named:
         with (
             suppress(OSError, SettingError),
             open_file(files[0].url.removesuffix(files[0].name) + CLASS_NAMES) as stream,
         ):
-            return _lines(stream.read())
-    return ()
+            content = stream.read()
+    return _lines(content)
 
 
 def _lines(content: bytes) -> tuple[str, ...]:
-    return tuple(line.strip() for line in decode_text(content)[0].split("\n") if line.strip())
+    try:
+        text = decode_text(content)
+    except BadSample as error:
+        raise SettingError("the file of class names is not UTF-8; save it as UTF-8.") from error
+    return tuple(line.strip() for line in text.split("\n") if line.strip())
 
 
 def _leave_out(files: Sequence[File], reason: str, account: Account) -> None:

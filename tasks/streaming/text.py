@@ -85,7 +85,7 @@ class TextStreamDataModule(StreamDataModule):
         check_settings(token_dtype=token_dtype)
         self.sequence_length = whole_number("sequence_length", sequence_length)
         self.tokenizer = tokenizer
-        self._formats = TextFormats(text_field, token_dtype)
+        self._formats = TextFormats(text_field, token_dtype, encoding=self.encoding)
 
     @property
     def formats(self) -> TextFormats:

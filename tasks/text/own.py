@@ -90,7 +90,7 @@ def _read(
     own: OwnFiles, files: Sequence[File], account: Account
 ) -> Iterator[tuple[bytes, Document]]:
     """Yield (hash of the stored text, document). A document's group is its file's folder."""
-    for file, name, text in own.read(files, FORMATS, account):
+    for file, name, text in own.read(files, own.formats, account):
         group = next(
             (folder for folder in file.name.split("/")[:-1] if not role_of_folder(folder)), TOP
         )

@@ -7,7 +7,7 @@ import json
 import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,7 @@ from dd_lightning.tasks.data import (
     warn_without_effect,
     write_manifest,
 )
+from dd_lightning.tasks.data.encodings import UTF8, check_encoding
 from dd_lightning.tasks.data.own import REVISION, OwnFiles
 
 from .corpus import IDS, SOURCES, Document, by_digest, is_validation, unique
@@ -67,6 +68,7 @@ class TextData:
             files; or one of Hugging Face: a name on its hub, a folder or a tokenizer.json.
         vocabulary: tokens; 256 of "bytes".
         cache_dir: where prepared folders are kept; relative to the current directory.
+        encoding: the encoding of text files that have no byte order mark.
     """
 
     source: str = "docs"
@@ -77,8 +79,10 @@ class TextData:
     tokenizer: str = "bytes"
     vocabulary: int = BYTES
     cache_dir: str = field(default_factory=lambda: os.environ.get("DD_DATA", "data"))
+    encoding: str = UTF8
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "encoding", check_encoding(self.encoding))
         if isinstance(self.max_bytes, float) and self.max_bytes.is_integer():  # typed as 1e9
             object.__setattr__(self, "max_bytes", int(self.max_bytes))
         least = {"sequence_length": 1, "max_bytes": 1, "num_shards": 1}
@@ -104,7 +108,8 @@ class TextData:
 
     def own(self) -> OwnFiles | None:
         """The files of `source=folder`, listed anew."""
-        return OwnFiles(self.path, FORMATS) if self.source == "folder" else None
+        formats = replace(FORMATS, encoding=self.encoding)
+        return OwnFiles(self.path, formats) if self.source == "folder" else None
 
     def origin(self) -> Origin:
         """The source as it is on this machine now."""
@@ -138,6 +143,8 @@ class TextData:
             del key["tokenizer"], key["vocabulary"]  # nothing to choose
         else:
             key["versions"] |= tokenizer_versions(self.tokenizer)
+        if self.encoding == UTF8:
+            del key["encoding"]
         digest = hashlib.sha256(json.dumps(key, sort_keys=True).encode()).hexdigest()
         revision = REVISION if self.source == "folder" or self.tokenizer != "bytes" else ""
         return Path(self.cache_dir).absolute() / f"text-{self.source}-{digest[:16]}{revision}"

@@ -38,7 +38,7 @@ def own_origin(source: str, own: OwnFiles, formats: ImageFormats, cache_dir: str
 def own_pictures(
     own: OwnFiles, files: Sequence[File], formats: ImageFormats, size: int, account: Account
 ) -> Iterator[tuple[str, Picture, str]]:
-    """Name, scaled picture and caption of every good sample; once for each line of its caption."""
+    """Name, scaled picture and caption of every good sample; once for each of its captions."""
     for _, name, one in own.read(files, replace(formats, decodes=True), account) if files else ():
         account.read["images"] += 1
         scaled = picture(one.image, max(0, one.label), size)

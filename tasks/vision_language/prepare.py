@@ -27,6 +27,7 @@ from dd_lightning.tasks.data import (
     write_manifest,
     write_shards,
 )
+from dd_lightning.tasks.data.encodings import UTF8, check_encoding
 from dd_lightning.tasks.data.images import ImageFormats
 from dd_lightning.tasks.data.own import REVISION, OwnFiles
 from dd_lightning.tasks.vision.extra import require
@@ -55,6 +56,7 @@ class VisionLanguageData:
         text_length: ids of a name at most, its end included; longer names are cut off.
         num_shards: training shards, at least data slots x ranks; more where one would be large.
         cache_dir: where prepared folders are kept; relative to the current directory.
+        encoding: the encoding of text files that have no byte order mark.
     """
 
     source: str = "openmoji"
@@ -64,13 +66,20 @@ class VisionLanguageData:
     text_length: int = 32
     num_shards: int = 64
     cache_dir: str = field(default_factory=lambda: os.environ.get("DD_DATA", "data"))
+    encoding: str = UTF8
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "encoding", check_encoding(self.encoding))
         least = {"size": 4, "vocabulary": BYTES, "text_length": 2, "num_shards": 1}
         check_settings(self, SOURCES, ("webdataset", "shards"), least)
         require("torchvision", "task.data")
         if self.ready() is not None:
             warn_without_effect(self, "num_shards")
+
+    @property
+    def formats(self) -> ImageFormats:
+        """The reader of the user's own files."""
+        return ImageFormats(encoding=self.encoding)
 
     def ready(self) -> ReadyShards | None:
         """The shards of `source=shards`."""
@@ -80,19 +89,19 @@ class VisionLanguageData:
 
     def own(self) -> OwnFiles | None:
         """The files of `source=webdataset`, listed anew."""
-        return OwnFiles(self.path, ImageFormats()) if self.source == "webdataset" else None
+        return OwnFiles(self.path, self.formats) if self.source == "webdataset" else None
 
     def origin(self) -> Origin:
         """The source as it is on this machine now."""
         if (own := self.own()) is None:
             return openmoji_origin()
-        return own_origin(self.source, own, ImageFormats(), self.cache_dir)
+        return own_origin(self.source, own, self.formats, self.cache_dir)
 
     def pictures(self) -> Iterable[NamedPicture]:
         """All of the source's, scaled."""
         if (own := self.own()) is None:
             return openmoji_named(self.size)
-        found = own_pictures(own, own.train + own.validation, ImageFormats(), self.size, Account())
+        found = own_pictures(own, own.train + own.validation, self.formats, self.size, Account())
         return (NamedPicture(one, caption) for _, one, caption in found)
 
     def folder(self) -> Path:
@@ -102,6 +111,8 @@ class VisionLanguageData:
         key = {"format": FORMAT, **asdict(self), "versions": self.origin().versions}
         del key["cache_dir"], key["path"]  # its content counts, not its place
         del key["text_length"]  # of the ids, which are made at reading
+        if self.encoding == UTF8:
+            del key["encoding"]
         digest = hashlib.sha256(json.dumps(key, sort_keys=True).encode()).hexdigest()
         name = f"vision-language-{self.source}-{digest[:16]}"
         return Path(self.cache_dir).absolute() / (name + REVISION if self.path else name)
@@ -144,7 +155,7 @@ def read_data(settings: Mapping[str, Any]) -> VisionLanguageData:
 def _build(data: VisionLanguageData, folder: Path) -> None:
     account = Account()
     if (own := data.own()) is not None:
-        sides = split_own(own, ImageFormats(), data.size, VALIDATION_PERCENT, account)
+        sides = split_own(own, data.formats, data.size, VALIDATION_PERCENT, account)
         train, held_out = ([NamedPicture(*sample) for sample in side] for side in sides)
         pictures = train + held_out
     else:

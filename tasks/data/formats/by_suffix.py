@@ -9,6 +9,7 @@ import re
 from collections.abc import Sequence
 
 from dd_lightning.records import Account
+from dd_lightning.tasks.data.encodings import UTF8
 from dd_lightning.tasks.data.fetch import is_url
 from dd_lightning.tasks.data.files import (
     IMAGE_SUFFIXES,
@@ -97,7 +98,7 @@ def _is_metadata(file: File, field: str) -> bool:
     if not (is_url(file.url) or os.path.isfile(file.url)):
         return True
     with opened(file) as stream:
-        head = next(unpacked(file, stream), b"")
+        head = next(unpacked(file, stream, UTF8), b"")
     is_array = head.removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"[")
     begins_a_row = is_array or head.partition(b"\n")[0].strip() not in (b"{", b"")
     return not (begins_a_row and f'"{field}"'.encode() in head)

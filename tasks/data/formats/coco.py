@@ -8,11 +8,14 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
+from dd_lightning.tasks.data.encodings import decode_text
 from dd_lightning.tasks.data.files import (
     File,
 )
 from dd_lightning.tasks.data.records import (
     SPLIT,
+    BadFile,
+    BadSample,
     UnfitFile,
     damage_as,
 )
@@ -53,11 +56,16 @@ def coco_rows(blocks: Iterable[bytes]) -> Iterator[tuple[Row, int]]:
         raise UnfitFile("annotations without captions")
     captions = defaultdict(list)
     size = len(content)
+    try:
+        text = decode_text(bytes(content))
+    except BadSample as error:
+        raise BadFile("damaged COCO captions", error) from None
+    del content
     with damage_as("damaged COCO captions", ValueError, KeyError, TypeError, AttributeError):
         document = json.loads(
-            content, object_hook=lambda entry: {k: entry[k] for k in _KEPT & set(entry)}
+            text, object_hook=lambda entry: {k: entry[k] for k in _KEPT & set(entry)}
         )
-        del content
+        del text
         for annotation in document.pop("annotations", ()):
             captions[annotation["image_id"]].append(annotation.get("caption"))
         for image in document["images"]:

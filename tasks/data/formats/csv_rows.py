@@ -1,4 +1,4 @@
-"""Reads CSV and TSV files, guessing their encoding, their delimiter and the line of the header."""
+"""Reads CSV and TSV files, and finds their delimiter and the line of the header."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import IO, Any
 
+from dd_lightning.tasks.data.encodings import SPOIL, UTF8, check_text, encoding_of
 from dd_lightning.tasks.data.files import (
     File,
 )
 from dd_lightning.tasks.data.records import (
+    BadFile,
     BadSample,
     Chunks,
     UnfitFile,
+    attempt,
     damage_as,
-    wide_encoding,
 )
 
 from .reading import (
@@ -40,14 +42,16 @@ _FLICKR = re.compile(r"^(\S+?)#\d+\t")  # Flickr8k and 30k: no header, and `a.jp
 def open_csv(file: File, reading: Reading) -> Iterator[Chunks]:
     """Open a table with a header, above which a title may stand. Raises UnfitFile."""
     with opened(file) as stream:
-        encoding = wide_encoding(stream.peek(256)[:256]) or "utf-8-sig"  # type: ignore[attr-defined]
-        errors = "surrogateescape" if encoding == "utf-8-sig" else "replace"
-        with io.TextIOWrapper(stream, encoding, errors, newline="") as text:
+        encoding = encoding_of(stream.peek(4), reading.encoding)  # type: ignore[attr-defined]
+        encoding = "utf-8-sig" if encoding == UTF8 else encoding
+        with io.TextIOWrapper(stream, encoding, SPOIL, newline="") as text:
             above, lines = _table_rows(text, reading)
             columns = [name.strip() for name in next(lines, [])]
             try:
-                reading.columns(columns)
+                needed = reading.columns(columns)
             except UnfitFile as error:
+                if fault := attempt(lambda: check_text("".join(columns))):
+                    raise BadFile("unreadable header", fault) from None
                 error.args = (f"{error}; if a title stands above the header, remove it",)
                 raise
 
@@ -55,7 +59,10 @@ def open_csv(file: File, reading: Reading) -> Iterator[Chunks]:
                 if len(cells) != len(columns):
                     detail = f"{len(cells)}, not {len(columns)}"
                     raise BadSample("not as many cells as columns", detail)
-                return reading.decode(dict(zip(columns, cells, strict=True)))
+                row = dict(zip(columns, cells, strict=True))
+                for name in needed:
+                    check_text(row[name])
+                return reading.decode(row)
 
             def path(cells: list[str]) -> Any:
                 assert reading.image_path is not None
@@ -78,7 +85,7 @@ def _table_rows(text: IO[str], reading: Reading) -> tuple[int, Iterator[list[str
     head = [text.readline(MAX_HEADER) if declared else first]
     head += itertools.islice(text, MAX_TITLE_LINES)
     # A table of one column has no delimiter, so that a comma in its text needs no quotes.
-    delimiters = [declared[1] if declared else max("\0\t,;|", key=line.count) for line in head]
+    delimiters = [declared[1] if declared else max("\uffff\t,;|", key=line.count) for line in head]
     above = _header_line(head, delimiters, reading)
     return above, _csv_rows(head[above:], text, delimiters[above])
 
@@ -114,23 +121,33 @@ def _csv_rows(first: list[str], text: IO[str], delimiter: str) -> Iterator[list[
         while line := waiting.popleft() if waiting else text.readline():
             taken.append(line)
             yield line
-            if delimiter == "\t":  # a row of a TSV is one line
-                return
 
+    def is_row(cells: list[str]) -> bool:
+        """Many TSV files do not quote, so two stray quotes must not join their lines into a row."""
+        if delimiter != "\t" or len(taken) == 1 or not width:
+            return True
+        widths = {line.count("\t") + 1 for line in taken if line.strip()}
+        return len(cells) == width and widths != {width}
+
+    width = 0  # of the header
     with damage_as("damaged table", csv.Error):
         while True:
             taken.clear()
             try:
-                yield next(csv.reader(lines(), delimiter=delimiter, strict=True))
+                cells = next(csv.reader(lines(), delimiter=delimiter, strict=True))
             except StopIteration:
                 return
             except csv.Error:
+                cells = None
+            if cells is None or not is_row(cells):
                 # Put back the lines that the open quote swallowed, and parse its line leniently.
                 waiting.extendleft(reversed(taken[1:]))
                 line = taken[0].rstrip("\r\n")
                 is_split = delimiter == "\t" or len(line) > MAX_CELL
-                yield (
+                cells = (
                     line.split(delimiter)
                     if is_split
                     else next(csv.reader([line], delimiter=delimiter))
                 )
+            width = width or len(cells)
+            yield cells

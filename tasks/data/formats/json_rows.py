@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import IO, Any
 
+from dd_lightning.tasks.data.encodings import UTF8, check_text, decode_text, encoding_of
 from dd_lightning.tasks.data.files import (
     File,
 )
@@ -19,8 +20,7 @@ from dd_lightning.tasks.data.records import (
     BadSample,
     Chunks,
     UnfitFile,
-    decode_text,
-    wide_encoding,
+    attempt,
 )
 
 from .coco import coco_rows, is_coco
@@ -49,10 +49,11 @@ def open_json(file: File, reading: Reading) -> Iterator[Chunks]:
     decode = partial(_decoded, reading.decode)
     with opened(file, seeks=has_ranges) as stream:
         head = peek(stream) if has_ranges else b""
-        if has_ranges and not (wide_encoding(head) or _is_array(head) or _is_indented(head)):
+        is_utf8 = encoding_of(head, reading.encoding) == UTF8
+        if has_ranges and is_utf8 and not (_is_array(head) or _is_indented(head)):
             yield ranged(file, stream, reading, _line_start, _lines, decode, False)
             return
-        blocks = unpacked(file, stream)
+        blocks = unpacked(file, stream, reading.encoding)
         head = next(blocks, b"")
         blocks = itertools.chain([head], blocks)
         if reading.image_path is not None and is_coco(file, head):
@@ -66,9 +67,10 @@ def open_json(file: File, reading: Reading) -> Iterator[Chunks]:
         yield streamed(file, stream, sized, decode, path)
 
 
-def parse_row(line: bytes) -> tuple[Row, tuple[str, ...]]:
+def parse_row(line: bytes, encoding: str = UTF8) -> tuple[Row, tuple[str, ...]]:
     """Parse a JSON object, and return it with what was repaired in it. Raises BadSample."""
-    text, repaired = decode_text(line)
+    text = decode_text(line, encoding)
+    repaired = tuple[str, ...]()
     try:
         row = json.loads(text, strict=False)
     except (ValueError, RecursionError) as error:
@@ -120,9 +122,11 @@ def _elements(blocks: Iterable[bytes]) -> Iterator[bytes]:
         except (ValueError, RecursionError) as error:  # it may go on in the next blocks
             incomplete = text[at:]
             if len(incomplete) > MAX_ROW_BYTES:
-                raise BadFile("no JSON, or too long a row", error) from None
+                fault = attempt(partial(check_text, incomplete))
+                raise BadFile("no JSON, or too long a row", fault or error) from None
             if not (more := "".join(itertools.islice(texts, 1 + len(incomplete) // BLOCK_BYTES))):
-                raise BadFile("no JSON, or cut off", error) from None
+                fault = attempt(partial(check_text, incomplete))
+                raise BadFile("no JSON, or cut off", fault or error) from None
             text = incomplete + more
             at = 0
         else:

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from functools import partial
 from typing import IO
 
+from dd_lightning.tasks.data.encodings import UTF8, encoding_of
 from dd_lightning.tasks.data.files import (
     File,
 )
 from dd_lightning.tasks.data.records import (
     Chunks,
-    wide_encoding,
 )
 
 from .reading import (
@@ -37,10 +37,10 @@ def open_plain(file: File, reading: Reading) -> Iterator[Chunks]:
     is_packed = file.has_suffix(*COMPRESSIONS)
     cut = partial(_passages, limit=reading.passage_bytes)
     with opened(file, seeks=not is_packed) as stream:
-        if is_packed or wide_encoding(peek(stream)):
+        if is_packed or encoding_of(peek(stream), reading.encoding) != UTF8:
             rows = (
                 (None if piece.isspace() else piece, len(piece))
-                for piece in cut(unpacked(file, stream))
+                for piece in cut(unpacked(file, stream, reading.encoding))
             )
             yield streamed(file, stream, rows, reading.decode)
         else:

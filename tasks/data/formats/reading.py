@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import bz2
-import codecs
 import gzip
 import importlib
 import itertools
@@ -20,6 +19,7 @@ from typing import IO, Any
 import xxhash
 
 from dd_lightning.errors import SettingError
+from dd_lightning.tasks.data.encodings import UTF8, as_utf8
 from dd_lightning.tasks.data.fetch import expect, open_file
 from dd_lightning.tasks.data.files import (
     File,
@@ -32,7 +32,6 @@ from dd_lightning.tasks.data.records import (
     Record,
     damage_as,
     fail,
-    wide_encoding,
 )
 
 COMPRESSIONS = (".gz", ".zst", ".zstd", ".bz2", ".xz")
@@ -52,7 +51,7 @@ class Reading:
         columns: selects the needed columns from a file's column names, or raises UnfitFile.
         image_path: returns the image path in a row, if any. It is None if the task reads no images.
         chunk_bytes: the largest size of a chunk, in a file that can be cut anywhere.
-        passage_bytes, token_dtype, vocabulary: see `TextFormats`.
+        passage_bytes, token_dtype, vocabulary, encoding: see `TextFormats`.
     """
 
     decode: Callable[[Any], Any]
@@ -62,6 +61,7 @@ class Reading:
     passage_bytes: int = 0
     token_dtype: str | None = None
     vocabulary: int = 0
+    encoding: str = UTF8
 
 
 class Numbers:
@@ -228,9 +228,9 @@ def _with_progress(
         begin = end
 
 
-def unpacked(file: File, stream: IO[bytes]) -> Iterator[bytes]:
+def unpacked(file: File, stream: IO[bytes], encoding: str) -> Iterator[bytes]:
     """Yield a file's text in blocks of UTF-8. Raises BadFile if it is damaged or ends early."""
-    return _utf8(_unpacked(file, stream))
+    return as_utf8(_unpacked(file, stream), encoding)
 
 
 def _unpacked(file: File, stream: IO[bytes]) -> Iterator[bytes]:
@@ -262,12 +262,3 @@ def _zstd(zstandard: ModuleType, stream: IO[bytes]) -> Iterator[bytes]:
                     packed = b""
     if frame is not None:
         raise BadFile("damaged or cut off", "it ends within a frame")
-
-
-def _utf8(blocks: Iterator[bytes]) -> Iterator[bytes]:
-    """Return the blocks as UTF-8, converting from UTF-16 or UTF-32 if necessary."""
-    first = next(blocks, b"")
-    blocks = itertools.chain([first], blocks)
-    if (encoding := wide_encoding(first[:256])) is None:
-        return blocks
-    return (text.encode() for text in codecs.iterdecode(blocks, encoding, "replace"))

@@ -34,6 +34,7 @@ from .reading import (
 
 PACKED_TARS = (".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")
 IMAGE_FIELDS = tuple(suffix[1:] for suffix in IMAGE_SUFFIXES)
+_PICTURE = re.compile(r"(images?|img|input|original|photo|picture|rgb)?[-_.]?\d*\.\w+")
 Fields = Mapping[str, bytes]
 
 
@@ -68,6 +69,8 @@ def images_of(fields: Fields) -> list[bytes]:
     if plain:
         return plain[:1]
     names = [name for name in fields if name.endswith(IMAGE_SUFFIXES)]
+    if len(names) == 1 and not _PICTURE.fullmatch(names[0]):  # such as the mask `seg.png`
+        return []
     return [fields[name] for name in sorted(names, key=lambda name: (name.rfind("."), name))]
 
 

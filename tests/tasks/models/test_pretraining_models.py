@@ -242,7 +242,7 @@ def test_clip_retrieves_and_classifies_by_names_what_it_has_learned(monkeypatch)
 @pytest.mark.parametrize(("task", "fits"), [("clip", "red " * 14), ("vlm", "x" * 7)])
 def test_a_caption_is_cut_only_past_the_length(task, fits):
     encode = small(task).encode_caption
-    (short, _), (full, is_cut), (long, long_is_cut) = map(encode, ("", fits, fits + "x"))
+    (short, _), (full, is_cut), (long, long_is_cut) = map(encode, ("x", fits, fits + "x"))
     assert (is_cut, long_is_cut) == (False, True)
     assert short.shape == full.shape == long.shape
 

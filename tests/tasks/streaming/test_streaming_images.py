@@ -125,7 +125,7 @@ def test_what_is_skipped_and_cut_is_counted_and_named(stream, tmp_path):
     assert {
         "skipped: 1 (empty caption): 000000081 in a.tar",
         "skipped: 1 (tar is cut off): b.tar",
-        "repaired: 1 (not UTF-8, read as Windows-1252): 000000084 in a.tar",
+        "skipped: 1 (wrong encoding): 000000084 in a.tar",
     } <= set(lines)
     notes = data.account().notes
     assert "000000080 in a.tar" in notes["skipped"]["no caption"]["examples"]
@@ -180,3 +180,18 @@ def test_the_account_checks_the_validation_set_before_training(tmp_path):
     assert lines[-1] == "skipped: 1 (no image): 000000098 in v.tar"
     with pytest.raises(ValueError, match=r"validation on .*v.tar has no usable sample"):
         CaptionStreamDataModule(tar, validation=put(spoilt, "<html>")).account()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("task", "blank"), [("clip", "&amp;nbsp;"), ("vlm", "<image>")])
+def test_a_caption_without_tokens_is_skipped(stream, tmp_path, task, blank):
+    from tests.small_models import small
+
+    pairs = [*PAIRS[:8], pair(80, txt=blank.encode())]
+    data = stream(put(tmp_path / "a.tar", tar_of(pairs)), validation=False)
+    module = small(task)
+    if task == "vlm":
+        module.tokenizer.add_tokens([blank], special_tokens=True)  # as a LLaVA's has it
+    data.trainer.lightning_module.encode_caption = module.encode_caption
+    train(data, 4)
+    assert "skipped: 1 (caption without tokens): 000000080 in a.tar" in data.account().lines()
