@@ -26,12 +26,11 @@ from dd_lightning.commands.export_state import GIVE_LEARNER, TrainedState
 from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
 from dd_lightning.protocol import some_names
-from dd_lightning.protocol.config import MOST_COUNT
 from dd_lightning.protocol.saving.saved_steps import flaws, step_of
-from dd_lightning.syncer import cut_file, read_manifest
+from dd_lightning.syncer import cut_file, list_checkpoints, read_manifest
 from dd_lightning.syncer.best import best_files
-from dd_lightning.syncer.history import checkpoint_at, read_history
-from dd_lightning.syncer.parts import common_files, newest_whole, syncer_folders
+from dd_lightning.syncer.history import read_history
+from dd_lightning.syncer.parts import common_files, sound_checkpoint, syncer_folders
 from dd_lightning.syncer.shards.older_runs import disagreements, is_older
 from dd_lightning.theta import (
     SyncerCheckpoint,
@@ -65,8 +64,8 @@ def find_checkpoints(
         raise SettingError(f"run is {str(run)!r}; allowed with --cut: the run's folder.")
     if not run.is_dir():
         return [run]
-    if not (run / "syncer").is_dir() and step is None and (newest := newest_whole(run)):
-        return [newest]  # it is the run's `syncer/` itself
+    if not (run / "syncer").is_dir() and step is None and list_checkpoints(run):
+        return [sound_checkpoint(run)]  # it is the run's `syncer/` itself
     if cut is None and not allow_mixed:
         return common_files(run, step)
     first, *others = syncer_folders(run)
@@ -80,7 +79,7 @@ def _own_checkpoint(folder: Path, cut: str | None, step: int | None) -> Path:
     if cut is not None:
         read_manifest(folder, cut)  # it refuses what is not complete
         return folder / cut_file(cut)
-    return checkpoint_at(folder, MOST_COUNT if step is None else step)
+    return sound_checkpoint(folder, step)
 
 
 def doubts(parts: Sequence[SyncerCheckpoint]) -> list[str]:

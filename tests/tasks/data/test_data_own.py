@@ -3,8 +3,8 @@ account names what was left out, skipped or cut."""
 
 from __future__ import annotations
 
-import json
 import hashlib
+import json
 import struct
 import threading
 import time
