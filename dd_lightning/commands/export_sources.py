@@ -17,7 +17,7 @@ from dd_lightning.algorithm import canonical_name, import_class
 from dd_lightning.checksums import is_sound
 from dd_lightning.commands.export_flags import FOLDERS
 from dd_lightning.commands.export_state import TrainedState
-from dd_lightning.errors import OutageError, SettingError
+from dd_lightning.errors import OutageError, SettingError, some_names
 from dd_lightning.files import local_path
 from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.theta import build_network
@@ -150,7 +150,7 @@ def _of_task(config: Path, state: TrainedState, form: str) -> Source:
         if form in ("lightning", "open_clip") or has_own_names:
             fix = "give --learner FILE" if has_own_names else "use --format safetensors"
             raise SettingError(
-                f"--format is {form!r}, but {problem}. Export where its files are, or {fix}."
+                f"--format is {form!r}, but {problem}. Export where it can be built, or {fix}."
             ) from error
         state.warnings.append(f"{problem}, so the model is exported as the learners described it.")
         return Source()
@@ -186,7 +186,14 @@ def _task_module(
             raise
         state.warnings.append(f"the model is built without its first weights: {error}")
         module.model = module.build(weights=False)
+    layers = {_layer(f"{path}.x") for path, _ in module.named_modules(remove_duplicate=False)}
+    if absent := [name for name in state.required if _layer(name) not in layers]:
+        raise SettingError(f"it lacks {some_names(absent, 3)}, as if `setup` made them")
     return module
+
+
+def _layer(name: str) -> str:
+    return canonical_name(name).rpartition(".")[0]
 
 
 def _checkpoint_of(settings: Mapping[str, Any], tensors: dict[str, Tensor]) -> dict[str, Any]:

@@ -147,6 +147,12 @@ def test_only_the_complete_model_is_evaluated(trained):
     torch.testing.assert_close(load("Pretrained"), trained[1])
 
 
+def test_a_task_that_makes_its_layers_later_is_exported_without_its_module(trained):
+    Path("config.yaml").write_text("task: {module: {_target_: lightning.LightningModule}}")
+    found = exported("safetensors", "--run", ".", "--learner", "../backbone.pt")
+    torch.testing.assert_close(found, trained[1])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("task", ["causal_lm", "classifier"])
 def test_a_task_whose_weights_were_all_trained_needs_no_base_model(task):

@@ -164,6 +164,25 @@ def test_what_the_folder_lacks_is_named(capsys, monkeypatch):
     assert "lm_head.weight" in warned and "no tokenizer" in warned
 
 
+class WithAdapter(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.model = with_adapter("on embeddings")
+
+    def forward(self, *arguments, **options):
+        return self.model(*arguments, **options)
+
+
+@pytest.mark.slow
+def test_the_adapter_of_a_named_module_is_exported(capsys):
+    import peft
+
+    train(module := WithAdapter())
+    exported(capsys, "--module", f"{__name__}.WithAdapter")
+    loaded = peft.PeftModel.from_pretrained(base(), "hf")
+    torch.testing.assert_close(loaded(IDS).logits, module(IDS).logits)
+
+
 def test_an_adapter_is_refused_if_more_was_trained(capsys):
     model = with_adapter("in place")
     model.model.norm.weight.requires_grad_(True)

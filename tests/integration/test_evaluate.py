@@ -89,7 +89,7 @@ def test_what_cannot_be_evaluated_is_told_in_one_line(script, home, capsys, tmp_
     for arguments, said in (
         ([tmp_path / "none"], "does not exist"),
         ([tmp_path / "x.ckpt"], "give --run, the folder of the run"),
-        ([tmp_path / "x.ckpt", "--run", home / "run"], "a file that a syncer wrote"),
+        ([tmp_path / "x.ckpt", "--run", home / "run"], "no file of torch.save"),
         ([tmp_path], "has no config.yaml"),
         ([home / "run", "--text", "books"], "text is 'books', allowed are"),
     ):
