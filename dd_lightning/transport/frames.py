@@ -23,6 +23,10 @@ FAILED = (
     | zmq.Event.HANDSHAKE_FAILED_PROTOCOL
     | zmq.Event.HANDSHAKE_FAILED_AUTH
 )
+# A monitor must not watch for HANDSHAKE_FAILED_PROTOCOL. libzmq 4.3.5 also reports a damaged
+# encrypted frame so, and loses that error's errno while it does. The connection then stalls, and
+# the first ping after its end aborts the process ("Assertion failed: !_io_error").
+REFUSED = zmq.Event.HANDSHAKE_FAILED_NO_DETAIL | zmq.Event.HANDSHAKE_FAILED_AUTH
 WRONG_KEY, OTHER_MECHANISM = 0x11000001, 0x11000002  # values of HANDSHAKE_FAILED_PROTOCOL
 CONTROL, DATA = b"c", b"d"
 PIECES = tuple(bytes([byte]) for byte in b"01234567")  # connections that carry only pieces

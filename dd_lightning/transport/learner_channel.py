@@ -21,7 +21,7 @@ from dd_lightning.transport.addresses import Address
 from dd_lightning.transport.frames import (
     CONTROL,
     DATA,
-    FAILED,
+    REFUSED,
     Arrival,
     Buffer,
     Disconnected,
@@ -54,7 +54,7 @@ _EVENTS = (
     | zmq.Event.HANDSHAKE_SUCCEEDED
     | zmq.Event.DISCONNECTED
     | zmq.Event.CLOSED
-    | FAILED
+    | REFUSED
 )
 
 

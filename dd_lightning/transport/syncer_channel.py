@@ -32,9 +32,8 @@ from dd_lightning.transport.frames import (
     DATA,
     FAILED,
     MAX_HEADER_BYTES,
-    OTHER_MECHANISM,
     PIECES,
-    WRONG_KEY,
+    REFUSED,
     Arrival,
     Buffer,
     Disconnected,
@@ -319,7 +318,7 @@ class SyncerChannel:
         self._router.setsockopt(zmq.ROUTER_MANDATORY, 1)
         self._router.setsockopt(zmq.SNDHWM, SEND_QUEUE)
         self._router.setsockopt(zmq.RCVHWM, RECEIVE_QUEUE)
-        watched = zmq.Event.ACCEPTED | zmq.Event.DISCONNECTED | FAILED
+        watched = zmq.Event.ACCEPTED | zmq.Event.DISCONNECTED | REFUSED
         self._monitor = Monitor(self._context, self._router, watched)
         self._waker = Waker()
         self._gate = KeyChecker(self._context, keys) if keys is not None else None
@@ -398,17 +397,10 @@ class SyncerChannel:
         """Of a connection that closed before its first frame."""
         if connection.verdict:
             return connection.verdict
-        if connection.fault == WRONG_KEY:
-            return "it dials with another syncer's public key"
-        if connection.fault == OTHER_MECHANISM:
-            mine = "it has no key" if self._gate is not None else "it has a key, this syncer none"
-            return f"{mine} (--key, DD_KEY)"
-        if connection.fault:
-            return f"its handshake is none (ZeroMQ's error {connection.fault:#x})"
         if self._gate is None:
             return "closed without a word of this protocol"
         said = self._gate.refusal((connection.relay or connection.peer).rpartition(":")[0])
-        return said or "closed in the handshake, as a learner without a key does"
+        return said or "closed in the handshake, as a learner without this syncer's key does"
 
     def _read(self) -> list[zmq.Frame] | None:
         """The frames of one message, of one with too many only as many as show that it has."""

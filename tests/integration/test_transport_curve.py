@@ -6,6 +6,7 @@ import contextlib
 import os
 import socket
 import threading
+import time
 
 import pytest
 
@@ -16,6 +17,7 @@ from dd_lightning.transport import (
     SYNCER_FILE,
     Arrival,
     ChannelError,
+    Disconnected,
     KeyRefused,
     LearnerChannel,
     Malformed,
@@ -23,6 +25,7 @@ from dd_lightning.transport import (
     Rendezvous,
     SyncerChannel,
     add_keys,
+    frames,
     key_file,
     load_dial_keys,
     load_syncer_keys,
@@ -43,7 +46,7 @@ from tests.transport_samples import (
 )
 
 pytestmark = pytest.mark.integration
-UNSAID = "closed in the handshake, as a learner without a key does"
+UNSAID = "closed in the handshake, as a learner without this syncer's key does"
 SHORT_S = 1.0  # a handshake that is never answered
 
 
@@ -229,18 +232,17 @@ def syncer_public(folder):
 
 def test_a_key_for_another_syncer(ours, theirs, syncer, connect):
     hint = load_syncer_keys(ours / SYNCER_FILE, ours).fingerprint
-    error, reasons = connect(syncer, learner_keys(theirs), hint=hint)
+    error, reasons = connect(syncer, learner_keys(theirs), expected=frozenset(), hint=hint)
     assert learner_keys(theirs).fingerprint in str(error) and hint in str(error)
     assert "Take the key file" in str(error)
-    assert reasons - {UNSAID} == {"it dials with another syncer's public key"}
+    assert reasons == {UNSAID}
     assert not syncer._sessions
 
 
 def test_a_learner_without_a_key(ours, syncer, connect):
-    # either end may be the first to see that the other's greeting names another mechanism
     error, reasons = connect(syncer, None, expected=frozenset(), hint="ab" * 8)
     assert "asks for a key" in str(error) and "DD_KEY" in str(error)
-    assert reasons <= {"it has no key (--key, DD_KEY)", UNSAID}
+    assert reasons == {UNSAID}
     assert not syncer._sessions
 
 
@@ -252,6 +254,16 @@ def test_a_learner_with_a_key_never_talks_to_a_syncer_without(ours):
     assert "says it has none" in str(dialing.error)
     assert not plain._sessions
     plain.close()
+
+
+def test_a_damaged_frame_ends_its_session(ours, syncer, connect, monkeypatch):
+    """If it only stalled the connection, libzmq would abort the process once that has closed."""
+    monkeypatch.setattr(frames, "SILENCE_S", 10 * BOUND_S)  # or silence would end it too
+    learner = connect(syncer, learner_keys(ours))
+    time.sleep(0.1)  # within a millisecond of another event, libzmq would keep its errno
+    frame = b"\x07MESSAGE" + b"\x7f" * 40
+    os.write(learner._descriptors[b"c"], bytes([0, len(frame)]) + frame)
+    until(syncer, count(Disconnected, 1))
 
 
 def test_a_strangers_hint_in_the_store_changes_nothing(ours, syncer, connect):
@@ -318,7 +330,7 @@ def test_refused_handshakes_leave_nothing_behind(ours, theirs, connect):
     before = open_descriptors()
     syncer = listen(ours)
     for _ in range(20):
-        connect(syncer, learner_keys(theirs))
+        connect(syncer, learner_keys(theirs), expected=frozenset())
         connect(syncer, None, expected=frozenset())
     assert not (syncer._sessions or syncer._ended or syncer._connections._open)
     syncer.close()
