@@ -23,6 +23,12 @@ def make_own_folder(folder: Path) -> None:
     folder.mkdir(mode=stat.S_IRWXU, parents=True, exist_ok=True)
 
 
+def close_to_others(folder: Path) -> None:
+    """Close a folder inside a run, which an earlier release has left open. Never give a user's."""
+    with contextlib.suppress(OSError):  # it is not there yet, or its file system has no modes
+        folder.chmod(stat.S_IRWXU)
+
+
 @contextlib.contextmanager
 def private_files() -> Iterator[None]:
     """Close to others all that this process and its new children create during the block."""
@@ -87,7 +93,7 @@ def leads_to_another_user(connection: socket.socket) -> bool:
     ends = [_plain(connection.getpeername()), _plain(connection.getsockname())]
     if not ends[0][0].is_loopback:
         return False
-    for table in Path("/proc/self/net").glob("tcp*"):
+    for table in Path("/proc/thread-self/net").glob("tcp*"):
         for row in map(str.split, table.read_text().splitlines()[1:]):
             is_held = row[9] != "0"  # a socket that was closed has no inode, and counts as root's
             if is_held and [_of_table(row[1]), _of_table(row[2])] == ends:

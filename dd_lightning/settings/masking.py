@@ -103,11 +103,8 @@ _SWITCH = re.compile(rf"--({_NAME})?|-[A-Za-z]?")
 _NAMED = re.compile(rf"((?:--|[+~]*){_NAME}=(?=[^=])|-[A-Za-z]=?)(.*)", re.DOTALL)  # -kVALUE too
 # A script's arguments inside one of Hydra's overrides, and the words of that list.
 _ITEM = r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|(?:\\.|[^\s,\[\]'"\\])+"""
-_LISTED = re.compile(
-    rf"""(\A[+~]*[\w.-]*\b{ARGUMENTS}(?:\.\d+)?=)(.*)"""
-    rf"""|(\b{ARGUMENTS}\s*:\s*)(\[(?:{_ITEM}|[\s,])*+\])""",
-    re.DOTALL,
-)
+_IN_TEXT = rf"(\b{ARGUMENTS}\s*[:=]\s*)(\[(?:{_ITEM}|[\s,])*+\])"
+_LISTED = re.compile(rf"(\A[+~]*[\w.-]*\b{ARGUMENTS}(?:\.\d+)?=)(.*)|{_IN_TEXT}", re.DOTALL)
 
 _seen: tuple[str, ...] = ()  # the values of known secrets, longest first
 _arguments: tuple[str, ...] = ()  # the same for masked arguments of a script
@@ -192,6 +189,8 @@ def mask_text(text: str) -> str:
 
 
 def _without_secrets(text: str) -> str:
+    if ARGUMENTS in text:  # Hydra prints the overrides of a sweep's jobs
+        text = re.sub(_IN_TEXT, _mask_override, text, flags=re.DOTALL)
     return _replace(text, lambda secret: MASK)
 
 

@@ -25,7 +25,7 @@ from dd_lightning.crash_points import reach
 from dd_lightning.errors import ExitCode, OutageError, SettingError, report_error
 from dd_lightning.files import naming_errors
 from dd_lightning.host.cores import usable_cores
-from dd_lightning.host.users import make_own_folder, private_files
+from dd_lightning.host.users import close_to_others, make_own_folder, private_files
 from dd_lightning.protocol import AUTO, MOVED
 from dd_lightning.records import write_summary
 from dd_lightning.records.running_summary import read_results
@@ -80,8 +80,7 @@ def _keep_private(run_dir: Path, close: contextlib.ExitStack) -> None:
     with naming_errors(run_dir, Path(run_dir.anchor)):
         make_own_folder(whole_run(run_dir))
     close.enter_context(private_files())
-    with contextlib.suppress(OSError):  # it is new, or its file system has no modes
-        (run_dir / "syncer").chmod(0o700)  # earlier releases left their checkpoints open
+    close_to_others(run_dir / "syncer")
 
 
 class _Process:

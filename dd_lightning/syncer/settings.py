@@ -64,7 +64,6 @@ class SyncerSettings:
     from_learners: bool = False  # there is no checkpoint: `ask_learners` comes first
     weights_from: tuple[str, ...] = ()  # what it has found, see `Start`
     least_epoch: int = 0  # learners have been in the one before it
-    verifies: bool = True  # read every byte of the checkpoint for its checksum, before it is loaded
 
 
 def parse(argv: list[str]) -> SyncerSettings:

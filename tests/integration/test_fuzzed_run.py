@@ -106,7 +106,7 @@ def store_nonsense(address, draw):
 
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs /proc")
 def test_the_result_is_unchanged_and_nothing_grows(tmp_path):
-    syncer = Syncer(tmp_path / "run", *SETTINGS)
+    syncer = Syncer(tmp_path / "run", "insecure=true", *SETTINGS)  # or no message would be read
     pid, gate, barrier, errors = syncer.process.pid, Gate(PARTS), threading.Barrier(2), []
     ours = [Regression(7), Regression(7)]
 

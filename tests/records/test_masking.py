@@ -46,6 +46,8 @@ def nothing_is_remembered(monkeypatch):
         r"train=https\://host\:1/a?sig\=s3cR",
         r"task.arguments=[--token\=s3cR]",
         "login --token s3cR",
+        "task.arguments=['--notify','s3cR']",
+        "['seed=1', 'task.arguments=[--api_key,s3cR]']",
         "++launcher.sites.a.setup='login s3cR'",
         r"launcher.setup=login\ s3cR",
         "launcher.sites={a:{ssh:b,setup:'login s3cR'}}",

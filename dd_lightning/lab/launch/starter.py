@@ -22,7 +22,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.files import taking_turns, write_atomically
 from dd_lightning.host.cores import usable_cores
 from dd_lightning.host.gpus import showing_only
-from dd_lightning.host.users import make_own_folder, users_umask
+from dd_lightning.host.users import close_to_others, make_own_folder, users_umask
 from dd_lightning.lab.launch.early import package_of
 from dd_lightning.lab.launch.forks import PYTHON, ForkServer
 from dd_lightning.lab.launch.jobs.devices import COUNT, PROBLEM, deal_gpus, visible_gpus
@@ -343,6 +343,7 @@ class ProcessStarter:
         environment |= learner_identity(address, learner, key if key.exists() else None)
         forks, log = None if settings.experiment.is_script else self._forks, own / "learner.log"
         make_own_folder(own)
+        close_to_others(own)
         with users_umask():
             return self._start(learner_role(learner), command, environment, log=log, forks=forks)
 
