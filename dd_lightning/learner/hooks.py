@@ -208,7 +208,7 @@ class LearnerHooks(Strategy):
 
     def _configure_launcher(self) -> None:
         super()._configure_launcher()
-        relay_to_spawned_ranks(self.launcher)
+        relay_to_spawned_ranks(self.launcher, trainer_end.in_spawned_rank)
 
     def setup_environment(self) -> None:
         """Keep copies of the script from each other's logs, checkpoints and half-made data."""

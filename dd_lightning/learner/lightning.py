@@ -26,6 +26,7 @@ __all__ = [
     "TrainerFn",
     "XLAStrategy",
     "_CheckpointConnector",
+    "_interrupt",
     "_update_dataloader",
     "saving",
 ]
@@ -48,6 +49,7 @@ if TYPE_CHECKING or package_in_use() == PACKAGES[0]:
         StrategyRegistry,
     )
     from lightning.pytorch.strategies.xla import XLAStrategy
+    from lightning.pytorch.trainer.call import _interrupt
     from lightning.pytorch.trainer.connectors.checkpoint_connector import _CheckpointConnector
     from lightning.pytorch.trainer.states import TrainerFn
     from lightning.pytorch.utilities.data import _update_dataloader
@@ -70,6 +72,7 @@ else:
         StrategyRegistry,
     )
     from pytorch_lightning.strategies.xla import XLAStrategy
+    from pytorch_lightning.trainer.call import _interrupt
     from pytorch_lightning.trainer.connectors.checkpoint_connector import _CheckpointConnector
     from pytorch_lightning.trainer.states import TrainerFn
     from pytorch_lightning.utilities.data import _update_dataloader

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from dd_lightning.learner.lightning import SIGTERMException, _interrupt
 from dd_lightning.learner.loops.trainer_late import needs_epoch_start
 from dd_lightning.learner.loops.trainer_schedules import EpochPlan
 
@@ -68,6 +69,16 @@ def save_last(trainer: Any) -> None:
         saves_within_epochs = saver._every_n_train_steps or saver._train_time_interval
         if saves_within_epochs or not needs_epoch_start(trainer):
             saver._save_last_checkpoint(trainer, saver._monitor_candidates(trainer))
+
+
+def in_spawned_rank(function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a method of the Trainer, and its hooks for SIGTERM, which spawned ranks would skip."""
+    try:
+        return function(*args, **kwargs)
+    except SIGTERMException as exception:
+        _interrupt(function.__self__, exception)
+        function.__self__._teardown()
+        raise
 
 
 def _falls_on(count: int, interval: int) -> bool:

@@ -7,9 +7,11 @@ again. From then on the process ignores both signals, since it may be saving.
 
 from __future__ import annotations
 
+import atexit
 import functools
 import logging
 import multiprocessing
+import operator
 import os
 import select
 import signal
@@ -61,6 +63,14 @@ def _swap(number: int, known: tuple[Any, ...], handler: Any) -> None:
     is_main = threading.current_thread() is threading.main_thread()
     if is_main and signal.getsignal(number) in known:
         signal.signal(number, handler)
+
+
+@atexit.register
+def _ignore_to_the_end() -> None:
+    """Python drops its handlers seconds before it exits, and a signal would then spoil the code."""
+    if signal.getsignal(signal.SIGTERM) is _ignore:
+        _swap(signal.SIGTERM, (_ignore,), signal.SIG_IGN)
+        _swap(signal.SIGHUP, (_hang_up,), signal.SIG_IGN)
 
 
 class SignalStop:
@@ -153,22 +163,29 @@ def at_end_of_script(end: Callable[[BaseException | None], None]) -> None:
     threading._register_atexit(lambda: end(uncaught[-1] if uncaught else None))  # type: ignore[attr-defined]
 
 
-def relay_to_spawned_ranks(launcher: Any) -> None:
+def relay_to_spawned_ranks(launcher: Any, in_rank: Callable[..., Any] = operator.call) -> None:
     """Make a launcher of Lightning's that spawns the ranks pass SIGTERM on, and wait for them.
 
     The ranks would die with the process that has spawned them.
+
+    Args:
+        in_rank: each rank calls it with the launched function and that function's arguments.
     """
     if hasattr(launcher, "_start_method"):
-        launcher.launch = functools.partial(_launch_relaying, launcher)
+        launcher.launch = functools.partial(_launch_relaying, launcher, in_rank)
 
 
-def _launch_relaying(launcher: Any, *args: Any, **kwargs: Any) -> Any:
+def _launch_relaying(
+    launcher: Any, in_rank: Callable[..., Any], function: Any, /, *args: Any, **kwargs: Any
+) -> Any:
     from torch.multiprocessing import ProcessExitedException
 
     _swap(signal.SIGTERM, (signal.SIG_DFL, _ignore), _relay)
     _swap(signal.SIGHUP, (signal.SIG_DFL,), _hang_up)
     try:
-        return type(launcher).launch(launcher, *args, **kwargs)
+        return type(launcher).launch(
+            launcher, functools.partial(in_rank, function), *args, **kwargs
+        )
     except ProcessExitedException as error:
         if error.exit_code not in (LEFT_CODE, MOVED_CODE):
             raise
