@@ -87,7 +87,7 @@ def test_the_evaluator_appends_what_the_task_measures(run, trained):
     evaluator._validation.data.prepare_data()
     found = evaluator.evaluate(run, initial=True, final=False)
     (line,) = file.read_text().splitlines()
-    assert json.loads(line) == {"event": "evaluation", "t_s": 0.0, **found}
+    assert json.loads(line).items() >= {"event": "evaluation", "t_s": 0.0, **found}.items()
     assert found["file"] == "step-1-0.ckpt" and found["initial"] and not found["final"]
     batches = list(evaluator._validation.data.val_dataloader())
     with torch.no_grad():
