@@ -226,12 +226,11 @@ class FabricStrategy:
         loggers = self._loggers
         self._loggers = []
 
-        def place_loggers() -> bool:
+        def place_loggers() -> None:
             for logger in loggers:
                 Places.of(self.options).place_logger(logger)
-            return True
 
-        self._of_rank_zero(place_loggers, bool)
+        self._of_rank_zero(place_loggers, types.NoneType)
 
     def _of_rank_zero(self, compute: Callable[[], T], kind: type[T]) -> T:
         is_group = _fabric_classes(self)[0].__name__ != _WORKS[0]
@@ -560,14 +559,13 @@ class FabricStrategy:
     def _verify(self, path: Any) -> None:
         """Raise CheckpointRefused for a damaged checkpoint. Rank 0 reads the shards of all."""
 
-        def verify_folder() -> bool:
+        def verify_folder() -> None:
             if not checkpoints.is_distributed(path):
                 checkpoints.tidy(Path(path))
             checkpoints.require_whole(path)
-            return True
 
         if isinstance(path, str | Path) and Path(path).is_dir():
-            self._of_rank_zero(verify_folder, bool)
+            self._of_rank_zero(verify_folder, types.NoneType)
         else:
             checkpoints.require_whole(path)
 

@@ -11,6 +11,7 @@ import functools
 import os
 from collections.abc import Callable
 from pathlib import Path
+from types import NoneType
 from typing import Any
 
 from dd_lightning.learner import checkpoints
@@ -30,10 +31,14 @@ _ORIGINAL: dict[str, Any] = {}  # what the wrappers have replaced
 def _decided(trainer: Any, decide: Callable[[], Any]) -> Any:
     """Return on all ranks what rank 0 decides, for which it may wait for the syncer."""
     decision = []
-    if trainer.strategy._is_group:
-        of_rank_zero(lambda: bool(decision.append(decide())), bool)
-    else:
+
+    def note() -> None:
         decision.append(decide())
+
+    if trainer.strategy._is_group:
+        of_rank_zero(note, NoneType)
+    else:
+        note()
     return trainer.strategy.broadcast(decision[0] if decision else None)
 
 

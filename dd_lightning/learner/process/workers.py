@@ -38,7 +38,7 @@ def protect_workers() -> None:
 
 def _start(start: Callable[[Any], None], process: Any) -> None:
     """Start a process. A worker begins with blocked signals, since its imports take seconds."""
-    target = getattr(process, "_target", None)
+    target: Any = getattr(process, "_target", None)
     if _is_worker_loop(target):
         # Ctrl-C, too, is the parent's to answer if that has a handler of its own.
         handles_ctrl_c = signal.getsignal(signal.SIGINT) is not signal.default_int_handler

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from dd_lightning.learner import DecoupledDiLoCoStrategy
 from dd_lightning.protocol import SyncerConfig
 from tests.support import loops
-from tests.syncer_process import until
+from tests.syncer_process import RUN_S, Syncer, until
 from tests.trainers import QUIET, WAIT_S, Regression, loader
 
 pytestmark = [
@@ -118,6 +118,54 @@ def test_hugging_faces_trainer_saves_and_passes_over_a_half_written_checkpoint(s
     steps.clear()
     train(True)
     assert steps == [7, 8, 9]
+
+
+RANKS = """
+import os, signal, sys
+import lightning.pytorch as pl
+from lightning.pytorch.demos.boring_classes import BoringModel, RandomDataset
+from torch.utils.data import DataLoader
+from dd_lightning.learner import DecoupledDiLoCoStrategy
+
+class Model(BoringModel):
+    def on_train_batch_start(self, *_):
+        if self.global_step == 4 and self.global_rank == 0:
+            os.killpg(0, signal.SIGTERM)
+
+    def on_save_checkpoint(self, _):
+        os.killpg(0, signal.SIGTERM)
+
+if __name__ == "__main__":
+    pl.Trainer(
+        strategy=DecoupledDiLoCoStrategy(inner=sys.argv[1]),
+        accelerator="cpu",
+        devices=2,
+        max_steps=100,
+        callbacks=[pl.callbacks.ModelCheckpoint("saved", save_last=True)],
+    ).fit(Model(), DataLoader(RandomDataset(32, 99), num_workers=1, multiprocessing_context="fork"))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("inner", ["ddp", "ddp_spawn"])
+def test_two_ranks_save_at_signals_to_all_processes(tmp_path, inner):
+    (tmp_path / "train.py").write_text(RANKS)
+    syncer = Syncer(tmp_path / "run", "--listen", "tcp://127.0.0.1:0", "learners=1")
+    variables = {"DD_SYNCER": syncer.address, "DD_RETURNS": "true", "GLOO_SOCKET_IFNAME": "lo"}
+    try:
+        ended = subprocess.run(
+            [sys.executable, "train.py", inner],
+            cwd=tmp_path,
+            env=os.environ | variables,
+            capture_output=True,
+            text=True,
+            start_new_session=True,
+            timeout=RUN_S,
+        )
+    finally:
+        syncer.kill()
+    assert ended.returncode == 75, ended.stderr
+    assert torch.load(tmp_path / "saved/last.ckpt")["global_step"] == 5
 
 
 WORKERS = """
