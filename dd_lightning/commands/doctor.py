@@ -51,7 +51,7 @@ PORTS = (
 )
 TRAINED_CASES = (
     *("float32", "bf16", "fp16", "muon", "large"),
-    *("ddp", "fsdp2", "compile", "kill", "resume"),
+    *("ddp", "fsdp2", "compile", "kill", "resume", "sigterm"),
 )
 LEARNER_ADDRESSES = ("127.0.1.1", "127.0.1.8")
 

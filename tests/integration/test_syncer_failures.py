@@ -34,7 +34,12 @@ def run(tmp_path):
 @pytest.fixture
 def learner(run):
     """A learner that runs in a thread until it is released or cut off."""
-    channel = LearnerChannel(lookup(run.address, LOOKUP_S), most_bytes=1 << 24)
+    found = lookup(run.address, LOOKUP_S)
+    with ThreadPoolExecutor() as pool:
+        dialled = pool.submit(LearnerChannel, found, most_bytes=1 << 24, connect_timeout_s=LOOKUP_S)
+        while not dialled.done():
+            run.server._channel._gate.answer()  # as its server does, once it is executed
+    channel = dialled.result()
     scripted = ScriptedLearner(channel, "0", STEPS)
 
     def go() -> None:

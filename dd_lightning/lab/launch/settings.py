@@ -418,7 +418,8 @@ def check_site(values: Mapping[str, Any], name: str, site: Site) -> None:
         check_keys(site.task, values["task"], "task.")
         for part in site.task.keys() & {"data", "module"}:
             if isinstance(site.task[part], Mapping):
-                check_keys(site.task[part], values["task"][part], f"task.{part}.")
+                unlisted = ["encoding"] if part == "data" and is_streamed(values) else []
+                check_keys(site.task[part], [*values["task"][part], *unlisted], f"task.{part}.")
         own = site.applied_to(values)
         is_script = read_struct(Experiment, own).is_script
         if dropped := warning_of_dropped(f"site {name}", values["task"], own["task"]):

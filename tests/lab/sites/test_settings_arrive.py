@@ -54,6 +54,7 @@ TEXT = {"task.data.source": "folder", "task.data.path": "new", "task.data.batch_
 TEXT |= {"task.data.num_workers": 1}
 STREAM = {"task.data.train": "7.jsonl", "task.data.validation": "8.jsonl"}
 STREAM |= {"task.data.text_field": "body", "task.data.batch_size": 3, "task.data.num_workers": 1}
+STREAM |= {"task.data.encoding": "cp1252"}
 MIXED_IN = {"task.data.text": "7.jsonl"}
 TRAINER = {"trainer.gradient_clip_val": 0.25, "trainer.accumulate_grad_batches": 2}
 MODULE = {"task.module.lr": 0.5, "task.module.learning_rate": 0.25, "task.module.weight_decay": 0.1}

@@ -51,6 +51,7 @@ PERMISSIONS: dict[str, May] = {
     "task.data.batch_size": STEERED,
     "task.data.num_workers": STEERED,
     "task.data.text_field": STEERED,
+    "task.data.encoding": STEERED,
     "task.data.*": OF_THE_TASK,
     f"{OPTIMIZER}.kind": OF_THE_TASK,  # The checkpoints hold this optimizer's state.
     f"{OPTIMIZER}._*": OF_THE_TASK,  # such as `_target_`
