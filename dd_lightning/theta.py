@@ -21,9 +21,9 @@ from torch import Tensor, nn
 from dd_lightning.algorithm import canonical_name, join_rows, split_name
 from dd_lightning.checksums import DamagedFile, is_sound
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol import Extra, Fate, Layout
+from dd_lightning.protocol import Extra, Layout
 from dd_lightning.protocol.layout import interleaved
-from dd_lightning.transport import as_real, tensor_of
+from dd_lightning.transport import as_real
 
 STATE_KEY = "decoupled_diloco_syncer"  # in a checkpoint: what a restart needs
 # Of that state. 1 had no number, no output heads and no tensors outside the layout; 2 no progress.
@@ -210,17 +210,6 @@ def load_theta(module: nn.Module, theta: Mapping[str, Tensor]) -> None:
     """
     build_network(module, theta)
     load_into(dict(_tensors(module)), theta, f"the module {type(module).__name__}")
-
-
-def load_own_state(module: nn.Module, records: Iterable[Extra]) -> None:
-    """Copy in the stored values of the tensors that each learner keeps, as an export has them.
-
-    One that the module lacks, or has in another shape, is left out.
-    """
-    tensors = {name: one for name, one in _tensors(module) if not nn.parameter.is_lazy(one)}
-    stored = [one for one in records if one.fate == Fate.OWN and one.data and one.name in tensors]
-    fitting = {one.name: tensor_of(one) for one in stored if tensors[one.name].shape == one.shape}
-    load_into(tensors, fitting, f"the module {type(module).__name__}")
 
 
 def build_network(module: Any, theta: Mapping[str, Tensor]) -> None:

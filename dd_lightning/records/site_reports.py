@@ -111,7 +111,8 @@ class SiteReports:
         # The syncer's server must not wait for the disk, and the site reports again.
         write_json(folder / STATES.replace("*", str(report.rank)), state, fsync=False)
         changes = self._run / CHANGES.format(site)
-        return {"changes": msgspec.json.decode(changes.read_bytes()) if changes.exists() else {}}
+        fix = "A resume of the run writes it again."
+        return {"changes": read_json(changes, dict, fix) if changes.exists() else {}}
 
     def _warn_once(self, site: str, text: str) -> None:
         if _is_news(self._warned[site], text):

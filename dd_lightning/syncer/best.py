@@ -15,7 +15,7 @@ from typing import Any
 from dd_lightning.errors import SettingError
 from dd_lightning.files import copy_atomically
 from dd_lightning.records import read_evaluations
-from dd_lightning.records.tape import finite
+from dd_lightning.records.tape import TAPE, finite, read_recent
 from dd_lightning.syncer.folder import list_checkpoints
 from dd_lightning.syncer.history import part_names
 from dd_lightning.syncer.parts import syncer_folders
@@ -55,7 +55,9 @@ def best_files(run: Path) -> tuple[list[Path], list[str]]:
     Raises:
         SettingError: there is none.
     """
-    ranked = _ranked(run) if run.is_dir() else []
+    # An ended run has its evaluations in the event log too, in case their own file is damaged.
+    recent = read_recent(run / TAPE) if (run / TAPE).is_file() else ()
+    ranked = _ranked(run, [row for row in recent if row["event"] == "evaluation"])
     for row in ranked:
         files = _held_parts(run, row["file"])
         unpruned = run / "syncer" / row["file"]
@@ -75,8 +77,8 @@ def best_files(run: Path) -> tuple[list[Path], list[str]]:
     )
 
 
-def _ranked(run: Path) -> list[Any]:
-    rows = [row for row in read_evaluations(run) if finite(row.get("loss")) is not None]
+def _ranked(run: Path, more: Sequence[Any] = ()) -> list[Any]:
+    rows = [row for row in (*read_evaluations(run), *more) if finite(row.get("loss")) is not None]
     return sorted(rows, key=lambda row: row["loss"])
 
 

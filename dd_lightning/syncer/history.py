@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ import msgspec
 
 from dd_lightning.checksums import is_sound
 from dd_lightning.errors import SettingError
+from dd_lightning.files import PARTIAL
 from dd_lightning.protocol.saving.saved_steps import flaws, step_of
 from dd_lightning.syncer.folder import list_checkpoints, number_of
 
@@ -101,6 +103,14 @@ def part_names(checkpoint: Path) -> tuple[str, ...]:
 @functools.lru_cache(maxsize=4096)
 def _part_names(checkpoint: Path, _identity: tuple[int, ...]) -> tuple[str, ...]:
     return tuple(read_core(checkpoint).get("parts", ()))
+
+
+def own_parts(folder: Path) -> list[Path]:
+    """Return the files in a `parts/` folder that a syncer has written, or has begun to write."""
+    from dd_lightning.theta import PART_NAME
+
+    names = re.compile(rf"{PART_NAME}(.*{re.escape(PARTIAL)})?")
+    return [file for file in folder.glob("*") if names.fullmatch(file.name)]
 
 
 def with_parts(checkpoint: Path) -> list[Path]:

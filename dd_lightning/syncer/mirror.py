@@ -34,6 +34,8 @@ from dd_lightning.errors import REPLACED, some_names
 from dd_lightning.files import is_url, replacing
 from dd_lightning.records import EVALUATIONS, TAPE, tape_parts
 from dd_lightning.records.running_summary import STATE
+from dd_lightning.settings.masking import bare_url
+from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.checkpoints import LAST_CUT, complete_cuts, cut_file
 from dd_lightning.syncer.folder import Started, list_checkpoints, number_of, read_started
 from dd_lightning.syncer.history import (
@@ -229,8 +231,8 @@ class Mirror:
     def _note_place(self, folder: Path) -> None:
         """Let `last_mirror` find this mirror. A full disk must not keep a copy from counting."""
         with contextlib.suppress(OSError):
-            place = {"url": self._whole_url, "below": self._below}
-            write_json(folder / LAST_MIRROR, place, private=True)  # the URL may hold a login
+            place = {"url": bare_url(self._whole_url), "below": self._below}
+            write_json(folder / LAST_MIRROR, place)
 
     def _claim(self, started: Started, folder: Path) -> dict[str, Copy]:
         """Make this start the mirror's only writer; returns the copies that are there.
@@ -514,7 +516,11 @@ def last_mirror(folder: Path) -> Mirror | None:
     """Return the mirror to which a `syncer/` folder was last copied, if any. Raises ValueError."""
     if not (folder / LAST_MIRROR).exists():
         return None
-    return Mirror(**read_json(folder / LAST_MIRROR, dict, "A resume writes it again."))
+    place = read_json(folder / LAST_MIRROR, dict, "A resume writes it again.")
+    config = folder.parent / "config.yaml"  # only this file may hold the URL's login
+    given = read_stored(config).get("launcher", {}).get("mirror") if config.exists() else None
+    url = given if given and bare_url(given) == place["url"] else place["url"]
+    return Mirror(url, place["below"])
 
 
 def set_tape_aside(run_dir: Path) -> None:

@@ -16,18 +16,17 @@ from typing import Any
 
 import msgspec
 import torch
-import yaml
 
 from dd_lightning.checksums import DamagedFile, is_sound
 from dd_lightning.errors import SettingError
-from dd_lightning.files import copy_atomically, replacing, write_atomically
+from dd_lightning.files import copy_atomically, replacing
 from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.saving.saved_steps import step_of
 from dd_lightning.records import SUMMARY, TAPE, TapeWriter, last_second
 from dd_lightning.records.running_summary import STATE
 from dd_lightning.records.tape_parts import copy_tape
 from dd_lightning.settings.masking import bare_url
-from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.settings.yaml_files import read_stored, write_stored
 from dd_lightning.syncer.folder import (
     RunLock,
     list_checkpoints,
@@ -278,8 +277,7 @@ def separate_branch(run: Path, into: Path, run_id: str) -> list[str]:
     if launcher.get("mirror"):
         place, mark, query = launcher["mirror"].partition("?")
         launcher["mirror"] = f"{place.rstrip('/')}/branch-{run_id}{mark}{query}"
-        text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
-        write_atomically(config, text, private=True)
+        write_stored(config, values)
         said.append(f"the branch's mirror is {bare_url(launcher['mirror'])}")
     return said
 

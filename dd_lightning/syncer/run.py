@@ -81,7 +81,7 @@ log = logging.getLogger(__name__)
 CLOSE_LOGS_S = 15.0  # at the end of a run, for all loggers together to write what is left
 CLOSE_LOGS_STOPPED_S = 1.0  # when the run was told to end: within `timeouts.shutdown`
 LOOK_S = 0.05  # a merge that waits for the disk looks so often whether it still must
-SIGNALS = (signal.SIGINT, signal.SIGTERM)
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 SLOW_DISK = (
     "merges wait for the disk while a checkpoint is written, so that the model is not in memory "
     "twice. Put the run's folder on a faster disk, or raise checkpoint_every_s."
@@ -130,9 +130,9 @@ class Endable(Protocol):
 class EndOnSignal(Callback):
     """What signals mean; Lightning alone would end `fit` at once.
 
-    SIGINT (Ctrl-C) ends the run. SIGTERM is what a scheduler sends that takes the machine away:
-    only this start of the syncer ends, unless `DD_RETURNS` says that no other follows. In another
-    thread than the process's main one there are no signals.
+    SIGINT (Ctrl-C) ends the run. SIGTERM is what a scheduler sends that takes the machine away,
+    and a shutdown adds SIGHUP: only this start of the syncer ends, unless `DD_RETURNS` says that no
+    other follows. In another thread than the process's main one there are no signals.
     """
 
     def __init__(self, server: Endable) -> None:
@@ -144,6 +144,8 @@ class EndOnSignal(Callback):
         """Take the signals."""
         if threading.current_thread() is threading.main_thread():
             self._before = {number: signal.getsignal(number) for number in SIGNALS}
+            if self._before[signal.SIGHUP] is signal.SIG_IGN:  # as under nohup
+                del self._before[signal.SIGHUP]
         self._install()
         return self
 
@@ -161,17 +163,18 @@ class EndOnSignal(Callback):
         self._install()
 
     def absorb_only_the_first(self) -> None:
-        """The run is over. A first signal asks for the orderly end that is under way, so only a
-        second one may cut the tape's end and the last copy to the mirror short."""
+        """The run is over. A first signal asks for the orderly end that is under way, and one
+        preemption may bring several. So only a second Ctrl-C cuts the tape's end and the last copy
+        to the mirror short."""
         self._is_over = True
         if self._was_signalled:
-            self.__exit__()
+            signal.signal(signal.SIGINT, self._before[signal.SIGINT])
 
     def _handle(self, number: int, frame: Any) -> None:
         self._was_signalled = True
         if self._is_over:
-            self.__exit__()
-        is_moved = number == signal.SIGTERM and is_started_again(default=True)
+            self.absorb_only_the_first()
+        is_moved = number != signal.SIGINT and is_started_again(default=True)
         end = self._server.request_move if is_moved else self._server.request_stop
         end(signal.Signals(number).name)
 

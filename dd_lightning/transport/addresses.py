@@ -16,8 +16,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from dd_lightning.checksums import DamagedFile, read_json, write_json
 from dd_lightning.errors import SettingError
-from dd_lightning.files import write_atomically
 
 EXAMPLE = "Write it as tcp://host:port, for example tcp://127.0.0.1:29400."
 PORTS = "ports.json"  # in a run's `syncer/`: where its syncer listens
@@ -68,16 +68,16 @@ class Ports(msgspec.Struct, frozen=True):
 
     def write(self, folder: Path) -> None:
         """Into a run's `syncer/`. Raises OSError."""
-        write_atomically(folder / PORTS, msgspec.json.encode(self))
+        write_json(folder / PORTS, self)
 
     @classmethod
     def read(cls, folder: Path) -> Self:
-        """Of a run's `syncer/`. Raises FileNotFoundError: no syncer has listened there yet, or a
-        power cut has emptied the file."""
+        """Of a run's `syncer/`. Raises FileNotFoundError: no syncer has listened there yet, or the
+        file is damaged, which the syncer's next start mends."""
         try:
-            return msgspec.json.decode((folder / PORTS).read_bytes(), type=cls)
-        except msgspec.DecodeError as error:
-            raise FileNotFoundError(f"{folder / PORTS} is not whole: {error}") from error
+            return read_json(folder / PORTS, cls, "A resume of the run writes it again.")
+        except DamagedFile as error:
+            raise FileNotFoundError(str(error)) from error
 
 
 def part_name(index: int, count: int) -> str:

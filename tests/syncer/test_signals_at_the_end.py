@@ -47,5 +47,10 @@ def test_the_first_signal_lets_the_syncer_write_the_end(tmp_path, number):
     assert ends_on_the_tape(tmp_path, [number]) == ["interrupted"]
 
 
+def test_the_signals_of_one_preemption_let_the_syncer_write_the_end(tmp_path):
+    signals = [signal.SIGTERM, signal.SIGHUP, signal.SIGTERM]  # the last one from its launcher
+    assert ends_on_the_tape(tmp_path, signals) == ["interrupted"]
+
+
 def test_a_second_signal_cuts_the_end_short(tmp_path):
     assert ends_on_the_tape(tmp_path, [signal.SIGINT] * 2) == []

@@ -32,7 +32,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import yaml
 from hydra.core.hydra_config import HydraConfig
 from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf, read_write
@@ -68,7 +67,7 @@ from dd_lightning.records import SUMMARY, TAPE, runs_in
 from dd_lightning.records.points import SWEPT as SWEPT_KEY
 from dd_lightning.records.summary import read_summary, total_of
 from dd_lightning.settings.masking import mask
-from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.settings.yaml_files import read_stored, write_stored
 from dd_lightning.syncer.history import UNDONE
 from dd_lightning.version import __version__
 
@@ -399,8 +398,7 @@ def store_plan(folder: Path, plan: Mapping[str, Any] | None) -> None:
     """Give a finished job the `study.*` of the present command, for the next report."""
     stored = read_stored(folder / CONFIG)
     if plan and stored.get("study") != plan:
-        text = yaml.safe_dump(stored | {"study": plan}, sort_keys=False, allow_unicode=True)
-        write_atomically(folder / CONFIG, text, private=True)
+        write_stored(folder / CONFIG, stored | {"study": plan})
 
 
 def job_mirror(mirror: str, folder: Path, before: str | None) -> str:

@@ -90,7 +90,7 @@ def _summary(folder: Path, record: RunRecord, others: Sequence[RunRecord]) -> di
     if record.end is None and (folder / SUMMARY).is_file():
         with contextlib.suppress(DamagedFile):
             stored = read_summary(folder)
-            if stored["status"] == "finished" and record.last_s <= stored["seconds"]:
+            if stored["status"] == "finished" and record.last_s <= round(stored["seconds"], 6):
                 log.warning("%s lacks its end, so the stored summary is kept", folder / TAPE)
                 return stored
     first, *rest = (one.reader.summary() for one in (record, *others))

@@ -12,10 +12,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
+from dd_lightning.checksums import write_json
 from dd_lightning.errors import SettingError
-from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.configuration.permissions import FILES, May, permissions_of
 from dd_lightning.lab.launch.configuration.site_settings import OVERRIDABLE, read_site, sites_of
 from dd_lightning.lab.launch.configuration.syncer_settings import MAX_STEPS, set_value, value_at
@@ -53,7 +51,7 @@ def write_changes(run: Path, values: Mapping[str, Any]) -> None:
                 keys.append(key)
         settings = settings_of_site(values, name)
         changes = {key: value_at(settings, key) for key in keys}
-        write_atomically(run / CHANGES.format(name), msgspec.json.encode(changes), private=True)
+        write_json(run / CHANGES.format(name), changes, private=True)
 
 
 def current_settings(file: SiteFile, changes: Mapping[str, Any]) -> dict[str, Any]:

@@ -247,7 +247,10 @@ def write_addresses(folder: Path, addresses: Sequence[str]) -> None:
 
 
 def _own_address(folder: Path) -> str:
-    bound = parse_address(Ports.read(folder).address)
+    try:
+        bound = parse_address(Ports.read(folder).address)
+    except FileNotFoundError as error:
+        raise SettingError(f"The syncer's port is not known. {error}") from error
     return str(Address(socket.gethostname(), bound.port) if bound.host in EVERYWHERE else bound)
 
 

@@ -32,7 +32,7 @@ from dd_lightning.files import replacing, sync_folder
 from dd_lightning.protocol import WriteCheckpoint
 from dd_lightning.syncer.checkpoints import CheckpointWriter, PartError
 from dd_lightning.syncer.folder import Disk
-from dd_lightning.syncer.history import CheckpointInfo, part_names
+from dd_lightning.syncer.history import CheckpointInfo, own_parts, part_names
 from dd_lightning.syncer.shards.link import Link
 from dd_lightning.syncer.shards.messages import PartWritten
 from dd_lightning.theta import PARTS
@@ -85,7 +85,7 @@ class Gathering:
         self._being_sent: set[int] = set()
         self._parts.mkdir(exist_ok=True)
         # Only these are ever deleted, so none that is just being fetched from the mirror.
-        self._known = {path.name for path in self._parts.iterdir()}
+        self._known = {path.name for path in own_parts(self._parts)}
         self.remove_unused()
 
     def abandon(self) -> None:

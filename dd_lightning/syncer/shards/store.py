@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
-import re
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -21,17 +20,18 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 
 from dd_lightning.checksums import is_sound
 from dd_lightning.crash_points import reach
-from dd_lightning.files import PARTIAL, copy_atomically
+from dd_lightning.files import copy_atomically
 from dd_lightning.protocol import Contribution, Initial, SyncerConfig, WriteCheckpoint
 from dd_lightning.protocol.messages import OF_A_FRAGMENT, Contributed
 from dd_lightning.syncer.checkpoints import BackgroundCheckpointIO
 from dd_lightning.syncer.fragments import StoredFragments
+from dd_lightning.syncer.history import own_parts
 from dd_lightning.syncer.module import Bell, Merged, RoundStream, SyncerModule
 from dd_lightning.syncer.run import LOOK_S, SLOW_DISK, make_trainer
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.settings import SyncerSettings
 from dd_lightning.syncer.shards import messages as said
-from dd_lightning.theta import PART_NAME, PARTS, read_checkpoint
+from dd_lightning.theta import PARTS, read_checkpoint
 from dd_lightning.transport import (
     Arrival,
     PayloadError,
@@ -41,7 +41,6 @@ from dd_lightning.transport import (
 )
 from dd_lightning.transport.addresses import whole_run
 
-_OWN = re.compile(rf"{PART_NAME}(.*{re.escape(PARTIAL)})?")
 log = logging.getLogger(__name__)
 
 
@@ -187,7 +186,7 @@ class Store:
                 with contextlib.suppress(OSError):  # space is lost, and no work
                     file.unlink()
 
-        files = (file for file in (self._folder / PARTS).glob("*") if _OWN.fullmatch(file.name))
+        files = own_parts(self._folder / PARTS)
         unused = [file for file in files if not file.name.startswith(tuple(parts))]
         self._runtime.disk.write_beside(partial(remove, unused))
 

@@ -13,11 +13,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from dd_lightning.errors import SettingError
-from dd_lightning.files import appearing, sync_folder, taking_turns, write_atomically
+from dd_lightning.files import appearing, sync_folder, taking_turns
 from dd_lightning.lab.launch.configuration.permissions import FILES, May, permissions_of
 from dd_lightning.lab.launch.configuration.syncer_settings import (
     set_value,
@@ -32,7 +31,7 @@ from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records import SUMMARY
 from dd_lightning.settings.masking import mask
-from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.settings.yaml_files import read_stored, write_stored
 
 ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
 CHANGED = ".changed"  # a folder of the run, for as long as `take_changes` has work
@@ -179,8 +178,7 @@ def store_changes(settings: Settings, folder: Path, changes: Mapping[str, Any]) 
         with appearing(folder / CHANGED) as both:
             both.mkdir(mode=0o700)
             for name, values in ((SYNCER_CONFIG, syncer), (CONFIG, config)):
-                text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
-                write_atomically(both / name, text, private=True)
+                write_stored(both / name, values)
     take_changes(folder)
 
 
