@@ -339,7 +339,7 @@ class Interrupt:
     it comes at once, as when a wrapper passes it on. The other signals may be repeated. In another
     thread than the main one (of a sweeper) Python allows no handlers, so `requested` stays false.
 
-    Within the block, printing never fails. A signal may have closed the terminal, or ended `tee`.
+    Within the block and after a signal, printing never fails: the terminal or `tee` may be gone.
     """
 
     def __init__(self) -> None:
@@ -363,7 +363,7 @@ class Interrupt:
         for number, handler in self._before.items():
             signal.signal(number, handler)
         for name, output in self._outputs.items():
-            if getattr(sys, name) is output:
+            if getattr(sys, name) is output and not self.requested:
                 setattr(sys, name, output.real)
 
     def _note(self, number: int, frame: FrameType | None) -> None:

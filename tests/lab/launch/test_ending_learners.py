@@ -7,9 +7,14 @@ import sys
 import time
 
 import pytest
+from hydra import compose, initialize_config_module
+from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch import processes
+from dd_lightning.lab.launch import check_settings, processes
+from dd_lightning.lab.launch.engine import RunProcesses
 from dd_lightning.lab.launch.processes import Child, Interrupt, end_learners
+from tests.support.ray_cluster import ray_environment
+from tests.syncer_process import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 WRITES = """
@@ -39,6 +44,31 @@ def test_a_slow_save_outlasts_the_timeout(tmp_path, writer):
     end_learners([started(tmp_path, WRITES, str(tmp_path / "saved"), writer)], said.append, 1.5)
     assert (tmp_path / "saved").stat().st_size == 30 * 500_000
     assert "was killed" not in str(said)
+
+
+@pytest.mark.slow
+def test_ray_lets_a_cancelled_learner_save(tmp_path, monkeypatch):
+    for name, value in ray_environment(tmp_path).items():
+        monkeypatch.setenv(name, value)
+    import ray
+
+    from dd_lightning.lab.launch.ray_tasks import RayTasks
+
+    with initialize_config_module("dd_lightning.conf", version_base="1.3"):
+        config = compose("config", ["launcher=ray", "learners=1"])
+    settings = check_settings(OmegaConf.to_container(config, resolve=True))
+    command = [sys.executable, "-c", WRITES, str(tmp_path / "saved"), "itself"]
+    ray.init(num_cpus=1, include_dashboard=False, _node_ip_address="127.0.0.1")
+    try:
+        engine = RayTasks(tmp_path)
+        engine.submit(settings, RunProcesses(tmp_path, (), command))
+        log = engine.log("learner 0")
+        until(lambda: log.exists() and "ready" in log.read_text())
+        engine.cancel()
+        assert (tmp_path / "saved").stat().st_size == 30 * 500_000
+        assert log.read_text().count("ready") == 1
+    finally:
+        ray.shutdown()
 
 
 def test_a_learner_that_hangs_is_killed_and_named(tmp_path):
