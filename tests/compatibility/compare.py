@@ -1,6 +1,6 @@
-"""Runs the frozen scripts and command lines under an earlier release and under today's source.
+"""Runs scripts, command lines and simulations under an earlier release and under today's source.
 
-    python tests/compatibility/compare.py COMMIT [--only scripts|commands]
+    python tests/compatibility/compare.py COMMIT [--only scripts|commands|simulations]
 
 It prints what differs, and exits with 1 if something fails today. A result that has merely changed
 needs your judgement. Both sides use this Python's packages.
@@ -15,7 +15,11 @@ import tempfile
 from pathlib import Path
 
 HERE = Path(__file__).absolute().parent
-RUNNERS = {"scripts": "run_frozen.py", "commands": "run_commands.py"}
+RUNNERS = {
+    "scripts": "run_frozen.py",
+    "commands": "run_commands.py",
+    "simulations": "run_simulations.py",
+}
 PLACES = {"dd_lightning": "", "tasks": "tasks", "conf": "conf"}
 
 

@@ -2,7 +2,7 @@
 
     RELEASE_VENV/bin/python tests/compatibility/record.py NAME [PART ...]
 
-`releases/NAME.json` gets what the release offers and the commands that were run. Each part is an
+`releases/NAME.json` gets the commands that were run, and how the machine rounds. Each part is an
 archive `releases/NAME.PART.tar.xz` of runs, most of them interrupted. Their keys protect nothing.
 
 - scripts: `own/` is a syncer with two copies of `train.py` and a `mirror/`, and `rolled/` is that
@@ -19,9 +19,12 @@ archive `releases/NAME.PART.tar.xz` of runs, most of them interrupted. Their key
 - fsdp: `sharded.ckpt/` is the folder of shards that `sharded.py` saved in the run `fsdp/`.
 - steered: `steered/` is a launch whose resume changed the learning rate and the batch size.
 - baseline: `baseline/` is a finished data-parallel run.
+- syncers: `syncers/` is a launch with two syncers, and `syncers.pt` is its export.
+- task-TASK: `task-TASK/` has a built-in task's files, its finished `run/` and that run's exports.
 """
 
 import contextlib
+import functools
 import json
 import lzma
 import os
@@ -38,11 +41,13 @@ import aim_runs
 import loops
 import msgspec
 import streams
-import surface
+import tiny_tasks
 import torch
+from rounding import rounding
+from tiny_tasks import write_text
 
 from dd_lightning.cli import main as command_line
-from dd_lightning.records import read_tape
+from dd_lightning.records.tape import read_tape
 from dd_lightning.syncer.history import read_history
 
 HERE = Path(__file__).resolve().parent
@@ -94,6 +99,10 @@ STEERING = """launch hydra.run.dir=steered launcher.resume=last trainer.max_step
 task.module.optimizer.lr=1e-3 task.data.batch_size=4"""
 BASELINE = f"""launch {TINY} hydra.run.dir=baseline mode=simulate algorithm=data_parallel
 trainer.max_steps=32 network=us_eu task.module.gpt.dropout=0.1"""
+SYNCERS = f"""launch {TINY} hydra.run.dir=syncers algorithm=auto syncers=2 trainer.max_steps=120
+checkpoint.history=0"""
+TASK = """launch hydra.run.dir=run learners=2 trainer.max_steps=24 launcher.step_floor_s=0.1
+algorithm.fragments=2 algorithm.sync_every=8 checkpoint.keep=1 checkpoint.history=0"""
 WAIT_S = 300
 
 
@@ -107,13 +116,6 @@ def wait_for_merges(run, count):
     while not tape.exists() or tape.read_text().replace(" ", "").count('"event":"merge"') < count:
         assert time.monotonic() < deadline
         time.sleep(0.05)
-
-
-def write_text():
-    Path("text").mkdir()
-    for number in range(40):
-        words = " ".join(f"word{(number * number + i * i) % 97}" for i in range(60))
-        Path(f"text/{number}.txt").write_text(f"Document {number}. {words}")
 
 
 def record_kit():
@@ -211,7 +213,7 @@ def record_shards():
         for name in "cd":
             given = os.environ | {"DD_SYNCER": both, "DD_LEARNER": name}
             processes.append(subprocess.Popen([sys.executable, "train.py", name, "0.2"], env=given))
-        wait_for_merges("shards/shard-1-of-2", 4)
+        wait_for_merges("shards/shard-0-of-2", 8)
         call("checkpoint", both)
         time.sleep(3)  # for checkpoints after the cut
     finally:
@@ -268,6 +270,29 @@ def record_sealed():
     shutil.copy("lost/keys/recovery.key", ".")
     shutil.rmtree("lost")
     shutil.rmtree("data")  # the part `kit` has the same
+
+
+def record_syncers():
+    write_text()
+    launcher = subprocess.Popen([*CLI, *SYNCERS.split()])
+    try:
+        wait_for_merges("syncers", 8)
+    finally:
+        launcher.send_signal(signal.SIGINT)
+        launcher.wait(WAIT_S)
+    call("export", "syncers", "--format", "state_dict", "--out", "syncers.pt")
+    shutil.rmtree("data")  # the part `kit` has the same
+
+
+def record_task(task):
+    Path(f"task-{task}").mkdir()
+    with contextlib.chdir(f"task-{task}"):
+        command = [*CLI, *TASK.split(), *tiny_tasks.prepare(task)]
+        subprocess.run(command, check=True, timeout=WAIT_S)
+        call("export", "run", "--out", "exported.ckpt")
+        if task in tiny_tasks.LIBRARY_FORMATS:
+            call("export", "run", "--format", tiny_tasks.LIBRARY_FORMATS[task], "--out", "exported")
+        shutil.rmtree("data", ignore_errors=True)  # a resume prepares it again
 
 
 @contextlib.contextmanager
@@ -364,6 +389,8 @@ PARTS = {
     "fsdp": record_fsdp,
     "steered": lambda: record_launches(STEERED, STEERING),
     "baseline": lambda: record_launches(BASELINE),
+    "syncers": record_syncers,
+    **{f"task-{task}": functools.partial(record_task, task) for task in tiny_tasks.TASKS},
 }
 
 
@@ -372,9 +399,9 @@ def main(name, *parts):
     commands = {"kit": KIT, "own": OWN, "mixed": MIXED, "sites": SITES, "sweep": SWEEP}
     commands |= {"thin": THIN, "shards": SHARDS, "study": STUDY, "shared": SHARED, "late": LATE}
     commands |= {"sealed": SEALED, "unsent": UNSENT, "fsdp": FSDP}
-    commands |= {"steered": STEERED, "baseline": BASELINE}
+    commands |= {"steered": STEERED, "baseline": BASELINE, "syncers": SYNCERS, "task": TASK}
     recorded = {"commands": {key: text.split() for key, text in commands.items()}}
-    recorded |= surface.describe()  # before the runs: it imports what `call` needs
+    recorded["rounding"] = rounding()
     (HERE / "releases" / f"{name}.json").write_text(json.dumps(recorded, indent=1) + "\n")
     for part in parts or PARTS:
         with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
