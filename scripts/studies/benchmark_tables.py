@@ -14,7 +14,6 @@ from tuning import RATE
 
 from dd_lightning.lab.report.study import Spread, markdown
 from dd_lightning.lab.report.study_speed_up import seconds_for
-from dd_lightning.lab.report.study_text import is_tie
 
 HOME = Path(__file__).resolve().parents[2]
 PAGE = HOME / "docs" / "benchmark.md"
@@ -98,7 +97,9 @@ def verdict(losses: pd.Series, others: pd.Series) -> str:
     other = Spread.of(others)
     if own is None or other is None:
         return NOT_RUN
-    if is_tie(own, other):
+    if own.std is None or other.std is None:
+        return "tie"
+    if abs(own.mean - other.mean) <= 2 * max(own.std, other.std):
         return "tie"
     return "lower" if own.mean < other.mean else "higher"
 

@@ -11,7 +11,6 @@ from dd_lightning.lab.commands.evaluate import main as evaluate_main
 from dd_lightning.lab.launch import check_task
 from dd_lightning.lab.simulate import DataParallelRun
 from dd_lightning.syncer import newest_checkpoint
-from dd_lightning.tasks.evaluation.reviews import PACKAGE, Review, write_reviews
 from tests.simulated_runs import TINY, Silent, settings_of, simulate
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
@@ -24,7 +23,7 @@ def script():
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory):
-    """Two short runs, and a cache with a few reviews in the place of those that pip gets."""
+    """Two short runs."""
     folder = tmp_path_factory.mktemp("evaluate")
     simulate(folder / "data", folder / "run", "trainer.max_steps=24")
     base = [one for one in TINY if not one.startswith("algorithm.")]
@@ -33,12 +32,6 @@ def home(tmp_path_factory):
     data = check_task(settings.values, settings.syncer.num_data_slots)
     run = DataParallelRun(settings, folder / "parallel", data, Silent(), draw=False)
     assert run.execute().status == "finished"
-    reviews = folder / "cache" / f"reviews-{PACKAGE.version}"
-    reviews.mkdir(parents=True)
-    texts = [
-        Review(("dull ", "fine ")[i % 2] * 3 + "film " * (i % 5), i % 2 == 1) for i in range(60)
-    ]
-    write_reviews(reviews, texts)
     return folder
 
 
@@ -54,9 +47,8 @@ def test_a_run_and_what_was_exported_of_it_have_the_same_answers(script, home, c
     assert dd_lightning(["export", str(checkpoint)]) == 0
     command = ["export", str(checkpoint), "--out", str(exported), "--format", "safetensors"]
     assert dd_lightning(command) == 0
-    asked = ("--reviews", "frozen", "--cache-dir", home / "cache")
     found = [
-        answers(script, capsys, *which, *asked)
+        answers(script, capsys, *which)
         for which in (
             (home / "run",),
             (checkpoint,),
@@ -70,8 +62,6 @@ def test_a_run_and_what_was_exported_of_it_have_the_same_answers(script, home, c
     summary = json.loads((home / "run" / "summary.json").read_text())
     assert first["validation"]["val_loss"] == pytest.approx(summary["loss"]["validation"])
     assert first["validation"]["bits_per_byte"] == summary["metrics"]["bits_per_byte"]
-    assert first["reviews"]["frozen"]["mean"] > 0.9  # the first word tells
-    assert first["references"]["reviews"]["majority"] == 0.504
 
 
 def test_a_data_parallel_job_and_the_model_as_it_began(script, home, capsys):
@@ -91,7 +81,6 @@ def test_what_cannot_be_evaluated_is_told_in_one_line(script, home, capsys, tmp_
         ([tmp_path / "x.ckpt"], "give --run, the folder of the run"),
         ([tmp_path / "x.ckpt", "--run", home / "run"], "no file of torch.save"),
         ([tmp_path], "has no config.yaml"),
-        ([home / "run", "--text", "books"], "text is 'books', allowed are"),
     ):
         capsys.readouterr()
         assert script([*map(str, arguments)]) == 2

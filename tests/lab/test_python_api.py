@@ -85,12 +85,6 @@ def test_hydras_own_compose_gives_the_same_run_and_an_unfinished_run_is_read(tmp
     assert load_results("runs", curves=[]).curves.empty
 
 
-def test_a_setting_that_the_simulation_does_not_use_is_named(tmp_path):
-    for alpha in (0.1, 0.25):
-        launch(compose(*SMALL, f"algorithm.mix_alpha={alpha}", config_dir="conf"), f"runs/{alpha}")
-    assert "Changing algorithm.mix_alpha had no effect:" in read(tmp_path / "runs")[2]
-
-
 def test_a_swept_setting_may_have_the_name_of_a_column(tmp_path):
     for learner in ("ddp", "fsdp"):
         add_run(tmp_path / "runs", f"learner={learner}")

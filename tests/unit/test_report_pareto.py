@@ -17,7 +17,6 @@ from dd_lightning.lab.report.study_report import (
     front,
     points,
     render_study,
-    study_answer,
     study_question,
 )
 from tests.sweeps import MadeUpRuns
@@ -96,15 +95,13 @@ def test_the_figure_is_drawn_or_not(study):
         assert draw_pareto(Study(study.plan, study.swept, study.groups[:1])) is None
 
 
-def test_the_page_answers_the_study_s_question_at_the_top(study, tmp_path):
+def test_the_page_has_the_study_s_question_at_the_top(study, tmp_path):
     assert study_question(study) == "How does outer.lr affect the validation loss?"
-    said = study_answer(study)
-    assert said == "Here outer.lr=0.1 had the lowest validation loss (2.0115 ± 0.0007)."
     page = render_study(study, tmp_path, [])
-    assert page.index("How does") < page.index("had the lowest") < page.index("<table>")
+    assert page.index("How does") < page.index("<table>")
     assert "text &lt;b&gt;" in page and "text <b>" not in page
     assert page.count("<tr") == 4 * page.count("<table>")
-    assert "<td><b>2.0115</b> <small>± 0.0007</small>" in page
+    assert "<td>2.0115 <small>± 0.0007</small>" in page
 
 
 def test_the_experiment_s_own_question_stands_there(study):

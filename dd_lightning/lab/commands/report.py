@@ -52,9 +52,9 @@ def _changes_in(words: Sequence[str]) -> dict[str, Any]:
 
 
 def _print_study(study: StudyReport) -> None:
-    """Print the answer, notes, table and files. A terminal gets the columns that fit."""
+    """Print the notes, table and files. A terminal gets the columns that fit."""
     console = Console(markup=False, highlight=False, emoji=False, soft_wrap=not sys.stdout.isatty())
-    console.print(f"\n{study.json['answer']}\n")
+    console.print()
     for note in study.json["notes"]:
         console.print(f"note: {note}\n")
     if sys.stdout.isatty():
@@ -69,8 +69,6 @@ def _print_study(study: StudyReport) -> None:
         console.print(table, "" if room >= 0 else "(study.html has more columns)\n")
     else:
         print(study.table)
-    for reason in study.json["reasons"]:
-        console.print(reason)
     print(*study.files, sep="\n")
 
 

@@ -35,9 +35,7 @@ from dd_lightning.lab.report.measures import (
     StudyRun,
     as_list,
     measure_of,
-    more_is_better,
     read_job,
-    with_task_directions,
 )
 from dd_lightning.lab.report.stored_rows import (
     FIXED,
@@ -221,8 +219,6 @@ def read_study(folders: Iterable[Path], changes: Mapping[str, Any] | None = None
         StudyPlan, {**(newest.config.get("study") or {}), **(changes or {})}, "study."
     )
     has_default_measures = plan.measures == COLUMNS
-    for run in (newest, *runs):
-        plan = with_task_directions(plan, run.config.get("task") or {})
     plan = _with_objective(plan, newest)
     if plan.measures == COLUMNS and (metric := own_metric(newest.summary["metrics"])):
         plan = structs.replace(plan, measures=(LOSS, f"metrics.{metric}", *COLUMNS[1:]))
@@ -262,17 +258,11 @@ def read_study(folders: Iterable[Path], changes: Mapping[str, Any] | None = None
 
 
 def _with_objective(plan: StudyPlan, run: StudyRun) -> StudyPlan:
-    """Rank by the sweep's objective, in its sweeper's direction, unless the plan says otherwise."""
-    objective, record = run.config.get("objective", LOSS), run.folder / ".hydra" / "hydra.yaml"
-    if objective == LOSS:
+    """Put the sweep's objective first, unless the plan names its measures."""
+    objective = run.config.get("objective", LOSS)
+    if objective == LOSS or plan.measures != COLUMNS:
         return plan
-    if plan.measures == COLUMNS:
-        plan = structs.replace(plan, measures=tuple(dict.fromkeys((*as_list(objective), *COLUMNS))))
-    sweeper = read_stored(record)["hydra"]["sweeper"] if record.is_file() else {}
-    for name, way in zip(as_list(objective), as_list(sweeper.get("direction")), strict=False):
-        if way in ("maximize", "minimize") and more_is_better(name, plan) is None:
-            plan = structs.replace(plan, **{way: (*getattr(plan, way), name)})
-    return plan
+    return structs.replace(plan, measures=tuple(dict.fromkeys((*as_list(objective), *COLUMNS))))
 
 
 def _with_speed_up(study: Study) -> Study:

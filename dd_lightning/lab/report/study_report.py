@@ -1,4 +1,4 @@
-"""The report of a study: figures, and a page with its question, answer and table."""
+"""The report of a study: figures, and a page with its question, notes and table."""
 
 from __future__ import annotations
 
@@ -36,16 +36,9 @@ from dd_lightning.lab.report.study import (
     study_as_json,
     table_of,
 )
-from dd_lightning.lab.report.study_best import best_cells, contests
 from dd_lightning.lab.report.study_curves import WIDE_RANGE, draw_curves, draw_set_curves
-from dd_lightning.lab.report.study_effects import settings_without_effect
 from dd_lightning.lab.report.study_looks import Looks, legend_above
-from dd_lightning.lab.report.study_text import (
-    study_answer,
-    study_notes,
-    study_question,
-    study_reasons,
-)
+from dd_lightning.lab.report.study_notes import study_notes, study_question
 from dd_lightning.lab.report.style import new_figure, time_axis
 from dd_lightning.records import FIGURES, read_events
 
@@ -89,10 +82,8 @@ def report_study(
     rows, notes = table_of(study), study_notes(study)
     table = markdown(rows)
     texts = {"study.md": table, "study.csv": groups_csv(study), "study_runs.csv": runs_csv(study)}
-    above = list(settings_without_effect(study))
-    texts["study.md"] = "\n\n".join([*above, table])
-    texts["study.md"] += "".join(f"\n{note}\n" for note in notes if note not in above)
-    texts["study.tex"] = latex_table(rows, len(study.swept), notes, best_cells(study))
+    texts["study.md"] += "".join(f"\n{note}\n" for note in notes)
+    texts["study.tex"] = latex_table(rows, len(study.swept), notes)
     for name, text in texts.items():
         write_atomically(folder / name, text)
     (folder / FIGURES).mkdir(exist_ok=True)
@@ -115,13 +106,7 @@ def report_study(
         ]
     write_atomically(folder / "study.html", render_study(study, folder, figures))
     files = (*(folder / name for name in ("study.html", *texts)), *figures)
-    words: dict[str, Any] = {"answer": study_answer(study), "notes": notes}
-    words["reasons"] = study_reasons(study)
-    words["best"] = {
-        one.condition: [{name: group.settings[name] for name in study.swept} for group in one.best]
-        for one in contests(study)
-    }
-    return StudyReport(table, study_as_json(study) | words, files, rows)
+    return StudyReport(table, study_as_json(study) | {"notes": notes}, files, rows)
 
 
 # --- study.png: measures against what was swept ---------------------------------------------------
@@ -494,17 +479,12 @@ def render_study(study: Study, folder: Path, figures: Sequence[Path]) -> str:
     seeds = sorted({run.summary["seed"] for run in runs})
     own = [run for run in runs if run.measured is None]
     what = dict.fromkeys(run.summary[name] for run in own[:1] for name in ("task", "mode"))
-    best = best_cells(study)
-    why = {"title": "What happened in the runs", "texts": study_reasons(study)}
     tables: list[dict[str, Any]] = [
-        {"title": "Further columns", "rows": rows, "best": best}
+        {"title": "Further columns", "rows": rows}
         for rows in _fitting(table_of(study), len(study.swept))
     ]
     tables[0]["title"] = "Mean ± standard deviation over seeds"
     tables[-1]["note"] = (
-        "A bold cell is the best of its column under its condition, or ties with it. " * bool(best)
-    )
-    tables[-1]["note"] += (
         f"In {folder}, study.tex, study.md and study.csv have this table, study_runs.csv has each "
         "run, and figures/ has each figure as PDF, SVG and PNG."
     )
@@ -514,12 +494,11 @@ def render_study(study: Study, folder: Path, figures: Sequence[Path]) -> str:
             ("study", *what, f"{len(runs)} runs", f"seeds {', '.join(map(str, seeds)) or 'none'}")
         ),
         question=study_question(study),
-        answer=study_answer(study),
         figures={TITLES[path.stem]: path for path in figures},
         first_figure=TITLES[figures[0].stem] if figures else None,
         warnings=study_notes(study),
         warnings_title="Before you quote this table",
         large_figures=_is_ranking(study),
-        first_parts=[*tables, why] if why["texts"] else tables,
+        first_parts=tables,
         values={"study": study_as_json(study)},
     )

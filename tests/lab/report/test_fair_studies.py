@@ -13,8 +13,8 @@ from dd_lightning.lab.report.latex import latex_table
 from dd_lightning.lab.report.series import Series
 from dd_lightning.lab.report.study import runs_csv, table_of
 from dd_lightning.lab.report.study_curves import curve_of
+from dd_lightning.lab.report.study_notes import study_notes
 from dd_lightning.lab.report.study_report import draw_ranking
-from dd_lightning.lab.report.study_text import study_answer, study_notes
 from dd_lightning.records import runs_in, summarize, write_summary
 from tests.tapes import Tape
 
@@ -89,21 +89,18 @@ def test_what_a_swept_setting_has_moved_is_named(tmp_path):
     assert [row["gain"] for row in rows] == ["1.0", "1.0", "0.25", "0.25"]
 
 
-def test_a_run_that_lacked_a_planned_learner_is_named_before_the_answer(tmp_path):
+def test_a_run_that_lacked_a_planned_learner_is_named(tmp_path):
     add_run(tmp_path, "network=lan")
     assert "never trained" not in read(tmp_path)[2]
     add_run(tmp_path, "network=far", learners=3)
-    study, _, notes = read(tmp_path)
-    assert "With far, a planned learner never trained" in notes
-    assert study_answer(study).startswith("Some runs lacked a learner")
+    assert "With far, a planned learner never trained" in read(tmp_path)[2]
 
 
 def test_a_late_learner_and_its_missing_tokens_are_named(tmp_path):
     add_run(tmp_path, "network=lan")
     add_run(tmp_path, "network=far", loss=3.0, late_s=60)
-    study, _, notes = read(tmp_path)
+    notes = read(tmp_path)[2]
     assert "with far trained on 30% fewer tokens" in notes and "missed the first 60%" in notes
-    assert "A single seed cannot tell" in study_answer(study)
 
 
 def test_interrupted_and_repeated_runs_are_no_seeds(tmp_path):

@@ -1,14 +1,13 @@
 """A study's figures and tables can go into a paper as they are."""
 
 import json
-import re
 from xml.etree import ElementTree
 
 import pytest
 from torch.utils.data import DataLoader
 
 from dd_lightning.cli import main
-from dd_lightning.lab.api import launch, load_results
+from dd_lightning.lab.api import launch
 from dd_lightning.lab.report import read_study, style
 from dd_lightning.lab.report.figures import draw_loss, draw_set_losses
 from dd_lightning.lab.report.study import Spread, cell
@@ -104,17 +103,6 @@ def test_the_files_have_plain_colours_and_only_the_page_has_variables(runs, page
         styles = " ".join(node.get("style", "") for node in ElementTree.parse(file).iter())
         assert style.BLUE.lower() in styles and "var(" not in file.read_text()
     assert "var(--0072B2)" in style.for_page((runs / "figures/study.svg").read_text())
-
-
-def test_only_the_best_cell_of_each_latency_is_bold(runs, page):
-    table = load_results(runs).runs
-    fastest = table.groupby("network.rtt_ms").training_seconds.min()
-    for bold in (
-        re.findall(r"<td><b>(.*?)</b>", page),
-        re.findall(r"textbf{(.*?)}", (runs / "study.tex").read_text()),
-    ):
-        assert {f"{seconds:.1f}" for seconds in fastest} <= set(bold)
-        assert f"{table.training_seconds.max():.1f}" not in bold and not set(bold) & set(COLOURS)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What a study of networks answers and draws by default, and which assumptions it states."""
+"""What a study of networks measures and draws by default, and what its notes say."""
 
 import itertools
 import json
@@ -9,7 +9,6 @@ from dd_lightning.cli import main
 from dd_lightning.lab.report.aim_view import with_choices
 from dd_lightning.lab.report.study import runs_csv
 from dd_lightning.lab.report.study_report import draw_measures
-from dd_lightning.lab.report.study_text import study_answer
 from tests.lab.report.test_best_settings import logged_to_aim
 from tests.lab.report.test_fair_studies import add_run, read
 
@@ -35,10 +34,9 @@ def test_the_timed_loss_is_one_that_all_runs_reach_unless_they_diverge(tmp_path)
     add_sweep(tmp_path)
     add_run(tmp_path, "algorithm=wild network.rtt_ms=10", loss=50.0)
     change_summary(tmp_path / "6", loss={"initial": 9.0, "validation": 50.0})
-    study, rows, _ = read(tmp_path)
+    rows = read(tmp_path)[1]
     assert [row["time to a loss of 3 (s)"] for row in rows[::3]] == ["75.0", "100.0", "–"]
-    assert "loss of 3 was reached first by mine with rtt_ms=10 (75.0 s)" in study_answer(study)
-    assert "loss of 1 was not reached" in study_answer(read(tmp_path, target_loss=1.0)[0])
+    assert read(tmp_path, target_loss=1.0)[1][0]["time to a loss of 1 (s)"] == "–"
     assert "time to a loss of 3 (s)" not in read(tmp_path, measures=["bytes"])[1][0]
     assert read(tmp_path, baseline="base")[1][0]["behind base"] == "-1.0000"
 
@@ -56,23 +54,20 @@ def test_numbers_have_a_true_axis_and_methods_the_users_names(tmp_path, latencie
     assert logged_to_aim(tmp_path).settings == ["logger.aim.choices.algorithm"]
 
 
-def test_the_figure_comes_first_and_a_setting_without_effect_before_the_table(tmp_path, capsys):
-    add_sweep(tmp_path, parameters_sha256="same")
+def test_the_figure_comes_first_and_the_notes_before_the_table(tmp_path, capsys):
+    add_sweep(tmp_path)
+    change_summary(tmp_path / "0", ruined="the loss has risen")
     assert main(["report", str(tmp_path), "study.curves=[]"]) == 0
-    note = "Changing network.rtt_ms had no effect:"
-    page = (tmp_path / "study.html").read_text()
-    assert page.index("<img") < page.index('"answer"') < page.index(note) < page.index("<table")
-    for text in (capsys.readouterr().out, (tmp_path / "study.md").read_text()):
-        assert text.index(note) < text.index("| algorithm")
-        assert "algorithm had no effect" not in text
+    page, printed = (tmp_path / "study.html").read_text(), capsys.readouterr().out
+    assert page.index("<img") < page.index("looks ruined in") < page.index("<table")
+    assert printed.index("looks ruined in") < printed.index("| algorithm")
 
 
-def test_other_weights_or_another_time_are_an_effect(tmp_path):
-    add_sweep(tmp_path, parameters_sha256="same")
-    change_summary(tmp_path / "0", parameters_sha256="other")
-    assert "rtt_ms had no effect with base:" in read(tmp_path)[2]
-    change_summary(tmp_path / "5", seconds=101.0)
-    assert "no effect" not in read(tmp_path)[2]
+def test_a_study_whose_runs_have_not_improved_says_why_it_has_no_time(tmp_path):
+    add_sweep(tmp_path)
+    for run in tmp_path.iterdir():
+        change_summary(run, loss={"initial": 1.0, "validation": 2.0})
+    assert "there is no time to a loss" in read(tmp_path)[2]
 
 
 def test_learners_with_the_same_data_are_named(tmp_path):
@@ -92,21 +87,6 @@ def test_only_a_setting_that_is_newer_than_the_stored_rows_must_be_null(tmp_path
     add_run(tmp_path / "now", "method=c", steps=9, width=4, network={"rtt_ms": rtt_ms})
     fixed = ["steps", "width", "network.rtt_ms"]
     assert len(read(tmp_path / "now", stored=str(file), fixed=fixed)[1]) == rows
-
-
-@pytest.mark.parametrize(
-    ("metric", "best"),
-    [("val_accuracy", 1), ("val/acc", 1), ("val_mae", 0), ("recall_error", 0), ("val/loss", 0)],
-)
-def test_a_direction_that_a_name_suggests_is_stated(tmp_path, metric, best):
-    for rate in (0, 1):
-        add_run(tmp_path, f"rate={rate}")
-        change_summary(tmp_path / str(rate), metrics={metric: 0.5 + rate / 10})
-    names = [f"metrics.{metric}"]
-    said = study_answer(read(tmp_path, measures=names)[0])
-    assert f"rate={best} had the" in said and "assumes from its name" in said
-    said = study_answer(read(tmp_path, measures=names, minimize=names)[0])
-    assert "rate=0 had the lowest" in said and "assumes" not in said
 
 
 @pytest.mark.parametrize(

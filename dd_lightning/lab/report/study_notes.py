@@ -1,4 +1,4 @@
-"""Writes the text of a study's report: its question, its answer, and notes on its fairness.
+"""Writes the text of a study's report: its question, and notes on unequal comparisons.
 
 Each note comes from one generator in `study_notes`, which yields nothing if all is well.
 """
@@ -12,26 +12,10 @@ from collections.abc import Iterator, Sequence
 
 from dd_lightning.lab.report.code_versions import CODE
 from dd_lightning.lab.report.grouping import SEED, UNSET
-from dd_lightning.lab.report.measures import (
-    LOSS,
-    TIME_TO_LOSS,
-    StudyRun,
-    measure_of,
-    more_is_better,
-)
+from dd_lightning.lab.report.measures import LOSS, TIME_TO_LOSS, StudyRun, measure_of
 from dd_lightning.lab.report.series import STEPPING
 from dd_lightning.lab.report.stored_settings import titles
-from dd_lightning.lab.report.study import Group, Spread, Study, cell
-from dd_lightning.lab.report.study_best import (
-    CLEAR_GAP,
-    MOST_NAMED,
-    contests,
-    listed,
-    ranks_highest_first,
-    reasons,
-    verdict,
-)
-from dd_lightning.lab.report.study_effects import settings_without_effect
+from dd_lightning.lab.report.study import Group, Spread, Study
 
 SAME_COST = 0.02  # tokens, times and bytes that differ by a smaller share count as equal
 SAME_LOSS = 1e-3  # two evaluations of one model on the same samples differ by a smaller share
@@ -43,7 +27,7 @@ NOTES_BY_WARNING = {
     re.compile("is scored without the average"): "the result ignores the task's weight averaging",
     re.compile("lazy layers get other"): "the learners' lazy layers began with different weights",
 }
-MOST_ANSWERS = 4  # conditions that each get a sentence of the answer
+MOST_NAMED = 6
 
 
 def study_question(study: Study) -> str:
@@ -54,116 +38,21 @@ def study_question(study: Study) -> str:
         return "How far do runs of one configuration differ by their seed?"
     verb = "does" if len(study.swept) == 1 else "do"
     timed = " and the time to a loss" if TIME_TO_LOSS in study.plan.drawn[1:] else ""
-    return f"How {verb} {listed(titles(study.swept))} affect the {_subject(study)}{timed}?"
+    subject = measure_of(study.plan.drawn[0]).label
+    return f"How {verb} {listed(titles(study.swept))} affect the {subject}{timed}?"
 
 
-def study_answer(study: Study) -> str:
-    """Say which setting is best under each condition, and whether seeds explain the gaps."""
-    is_unfair = any(_absent_learners(study))
-    caution = "Some runs lacked a learner: read the notes first. " if is_unfair else ""
-    return caution + _answer(study)
-
-
-def study_reasons(study: Study) -> list[str]:
-    """Return the verdicts for which the answer has no room, and what may explain each."""
-    sentences = []
-    for number, contest in enumerate(contests(study)):
-        if number >= MOST_ANSWERS:
-            sentences.append(verdict(study, contest))
-        sentences.extend(reasons(study, contest))
-    return sentences
-
-
-def _answer(study: Study) -> str:
-    name = study.plan.drawn[0]
-    all_contests = contests(study)
-    ranked = _ranked(study.groups, name)
-    if not ranked:
-        return f"No finished run has measured the {_subject(study)}."
-    if len(ranked) == 1:
-        return f"The {_subject(study)} was {cell(name, ranked[0][1], len(ranked[0][0].runs))}."
-    if not all_contests:
-        least, most = (
-            cell(name, spread, len(group.runs)) for group, spread in (ranked[0], ranked[-1])
-        )
-        return (
-            f"The {_subject(study)} ranged from {least} to {most}. To have the best setting named, "
-            f"add 'study.maximize=[{name}]' or 'study.minimize=[{name}]'."
-        )
-    sentences = [verdict(study, contest) for contest in all_contests[:MOST_ANSWERS]]
-    if len(all_contests) > MOST_ANSWERS:
-        sentences.append("The other conditions follow below.")
-    sentences.extend(_assumed_direction(study))
-    sentences.extend(_time_to_loss(study))
-    sentences.extend(_rough_times(study))
-    seeds = (set(group.values[name].dropna().index) for group, _ in ranked)
-    if len(set.intersection(*seeds)) < 2:
-        sentences.append("A single seed cannot tell whether that is chance.")
-    if len(all_contests) == 1:
-        sentences.extend(_costs(study))
-    return " ".join(sentences)
-
-
-def _assumed_direction(study: Study) -> Iterator[str]:
-    name = study.plan.drawn[0]
-    if more_is_better(name, study.plan) is None:
-        is_maximized = ranks_highest_first(study, name)
-        yield (
-            f"This assumes from its name that a {'higher' if is_maximized else 'lower'} "
-            f"{_subject(study)} is better. If it is not, add "
-            f"'study.{'minimize' if is_maximized else 'maximize'}=[{name}]'."
-        )
-
-
-def _time_to_loss(study: Study) -> Iterator[str]:
-    if TIME_TO_LOSS not in (*study.plan.measures, *study.plan.drawn):
-        return
-    if study.plan.target_loss is None:
-        yield "No run has lowered its validation loss, so there is no time to a loss."
-        return
-    target = f"validation loss of {study.plan.target_loss:.4g}"
-    if study.plan.drawn[0] == TIME_TO_LOSS:
-        yield f"These are the times to a {target}."
-        return
-    winners = []
-    for contest in contests(study, TIME_TO_LOSS)[:MOST_ANSWERS]:
-        first = contest.ranked[0]
-        names = listed([study.name_of(group, contest.settings) for group in contest.best])
-        where = f" with {contest.condition}" if contest.condition else ""
-        tie = "a tie, " if len(contest.best) > 1 else ""
-        seconds = cell(TIME_TO_LOSS, first.measures[TIME_TO_LOSS], len(first.runs))
-        winners.append(f"by {names}{where} ({tie}{seconds} s)")
-    clock = " in simulated time" if study.is_simulated else ""
-    yield f"Counting the start-up{clock}, a {target} was " + (
-        f"reached first {listed(winners)}." if winners else "not reached."
-    )
-
-
-def _subject(study: Study) -> str:
-    return measure_of(study.plan.drawn[0]).label
+def listed(words: Sequence[str]) -> str:
+    """Return `a, b and c`, with semicolons if the words have commas themselves."""
+    if len(words) > MOST_NAMED:
+        words = [*words[:MOST_NAMED], f"{len(words) - MOST_NAMED} more"]
+    comma = "; " if any("," in word for word in words) else ", "
+    return " and ".join(filter(None, [comma.join(words[:-1]), *words[-1:]]))
 
 
 def _ranked(groups: Sequence[Group], measure: str) -> list[tuple[Group, Spread]]:
     measured = [(group, spread) for group in groups if (spread := group.measures[measure])]
     return sorted(measured, key=lambda pair: pair[1].mean)
-
-
-def is_tie(first: Spread, other: Spread) -> bool:
-    """Return whether the seeds' spread may explain the gap between two unrelated means."""
-    if first.std is None or other.std is None:
-        return True
-    return abs(first.mean - other.mean) <= CLEAR_GAP * max(first.std, other.std)
-
-
-def _costs(study: Study) -> Iterator[str]:
-    sentences = {
-        "training_seconds": "The fastest setting ({}) took {:.0%} less time than the slowest.",
-        "bytes": "The cheapest setting ({}) sent {:.0%} fewer bytes than the most expensive.",
-    }
-    for cost, sentence in sentences.items():
-        ranked = _ranked(study.groups, cost)
-        if (saved := _shortfall(ranked)) > SAME_COST:
-            yield sentence.format(study.name_of(ranked[0][0]), min(saved, 0.99))
 
 
 def _shortfall(ranked: Sequence[tuple[Group, Spread]]) -> float:
@@ -177,7 +66,6 @@ def _shortfall(ranked: Sequence[tuple[Group, Spread]]) -> float:
 def study_notes(study: Study) -> list[str]:
     """Return a sentence for each thing, beside the swept settings, in which the rows differ."""
     parts = (
-        settings_without_effect,
         _absent_learners,
         _warned,
         _unequal_validation,
@@ -186,6 +74,7 @@ def study_notes(study: Study) -> list[str]:
         _late_learners,
         _start_up,
         _resumed,
+        _rough_times,
         _unequal_seeds,
         _ruined,
         _stand_ins,
@@ -312,9 +201,12 @@ def _resumed(study: Study) -> Iterator[str]:
 
 
 def _rough_times(study: Study) -> Iterator[str]:
-    """Say if a run had passed the target loss before its first evaluation in training."""
+    """Say if there is no target loss, or a run had passed it before its first evaluation."""
     target = study.plan.target_loss
-    if target is None or TIME_TO_LOSS not in study.columns:
+    if TIME_TO_LOSS not in (*study.columns, *study.plan.drawn):
+        return
+    if target is None:
+        yield "No run has lowered its validation loss, so there is no time to a loss."
         return
     curves = [run.series.evaluated for group in study.groups for run in group.runs]
     if any(len(curve) > 1 and curve[1].loss < target for curve in curves):
