@@ -12,15 +12,11 @@ from typing import Any
 
 import lazy_loader
 
-from dd_lightning.compatibility.deprecated import find_moved_packages
-from dd_lightning.compatibility.deprecated_algorithm import add_old_names
-from dd_lightning.compatibility.moved_modules import find_moved_modules, with_moved_modules
 from dd_lightning.lightnings import is_known, stand_in
 from dd_lightning.registration import register_strategy
 from dd_lightning.version import __version__ as __version__
 
 _find, _, _names = lazy_loader.attach_stub(__name__, __file__)
-_find = with_moved_modules(__name__, _find)
 __all__ = [name for name in _names if name != "DecoupledDiLoCoCallback"]  # which needs an extra
 
 # A script may import these before the Lightning whose classes they derive from.
@@ -29,9 +25,6 @@ _DERIVED = {
     "DecoupledDiLoCoStrategy": ("dd_lightning.learner.strategy", "strategies:Strategy"),
 }
 
-find_moved_packages()
-find_moved_modules()
-add_old_names()
 register_strategy()
 if "DD_SYNCER" in os.environ:  # a learner, which may start its loader before it names the strategy
     importlib.import_module("dd_lightning.learner")

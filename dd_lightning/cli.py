@@ -8,7 +8,7 @@ import warnings
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.algorithm import check_choice
+from dd_lightning.algorithm.checks import check_choice
 from dd_lightning.errors import ExitCode, SettingError, report_error
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.version import __version__
@@ -114,7 +114,7 @@ def main(argv: list[str] | None = None) -> int:
         show_own_warnings_plainly()
     try:
         if name not in COMMANDS:
-            from dd_lightning.protocol import did_you_mean
+            from dd_lightning.protocol.read_settings import did_you_mean
 
             check_choice("command", name, COMMANDS, did_you_mean(name, COMMANDS).strip())
         if sys.platform == "win32":

@@ -44,11 +44,11 @@ def _register(package: str, strategies: ModuleType) -> None:
 
 def _make(package: str, **options: Any) -> Any:
     if package in FABRICS:
-        from dd_lightning.learner import FabricStrategy
+        from dd_lightning.learner.loops.fabric import FabricStrategy
 
         return FabricStrategy(package=package, **options)
     use(package)
-    from dd_lightning.learner import DecoupledDiLoCoStrategy
+    from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 
     return DecoupledDiLoCoStrategy(**options)
 

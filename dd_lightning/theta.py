@@ -18,12 +18,12 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
-from dd_lightning.algorithm import canonical_name, join_rows, split_name
+from dd_lightning.algorithm.fragments import canonical_name, join_rows, split_name
 from dd_lightning.checksums import DamagedFile, is_sound
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol import Extra, Layout
-from dd_lightning.protocol.layout import interleaved
-from dd_lightning.transport import as_real
+from dd_lightning.protocol.layout import Layout, interleaved
+from dd_lightning.protocol.messages import Extra
+from dd_lightning.transport.extra import as_real
 
 STATE_KEY = "decoupled_diloco_syncer"  # in a checkpoint: what a restart needs
 # Of that state. 1 had no number, no output heads and no tensors outside the layout; 2 no progress.

@@ -22,7 +22,7 @@ def sources() -> dict[str, str]:
         path.relative_to(ROOT).as_posix(): f"{place}/{path.relative_to(ROOT / folder).as_posix()}"
         for folder, place in INSTALLED_AS.items()
         for path in sorted((ROOT / folder).rglob("*.py*"))
-        if path.suffix in (".py", ".pyi") and not path.is_symlink()
+        if path.suffix in (".py", ".pyi")
         if not Path(f"{path}i").exists()  # a stub takes its file's place
     }
 

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 
-from dd_lightning.compatibility.deprecated import also_with_kind_first
 from dd_lightning.errors import SettingError
 
 if TYPE_CHECKING:  # else imported where it is used: settings are checked before torch is there
@@ -19,7 +18,6 @@ KINDS = ("adamw", "muon")
 SCHEDULES = ("cosine", "wsd", "constant")
 
 
-@also_with_kind_first
 @dataclass(frozen=True, slots=True)
 class OptimizerConfig:
     """The optimizer and its learning rate over optimizer steps.

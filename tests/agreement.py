@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from dd_lightning.algorithm import Average, merge_fragment
+from dd_lightning.algorithm import Average
+from dd_lightning.algorithm.merge import merge_fragment
 
 
 def agreement(gradients: Sequence[Tensor], weights: Sequence[float]) -> float:

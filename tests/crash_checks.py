@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import newest_checkpoint
+from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.theta import parameters_sha256, put_together, read_checkpoint
 
 Event = dict[str, Any]

@@ -18,8 +18,9 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from dd_lightning import crash_points
-from dd_lightning.lab.launch import StepFloor
-from dd_lightning.learner import DecoupledDiLoCoStrategy, newest_whole
+from dd_lightning.lab.launch.callbacks import StepFloor
+from dd_lightning.learner.checkpoints import newest_whole
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.syncer import command
 from tests.crash_table import Armed
 from tests.forked import FORKS

@@ -11,9 +11,10 @@ from typing import Any
 
 import lightning.pytorch as pl
 
-from dd_lightning.lab.network import ShapingProxy, WanProfile
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.transport import Ports, parse_address
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.lab.network.proxy import ShapingProxy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.transport.addresses import Ports, parse_address
 from tests.trainers import WAIT_S, Regression, fit_plain, loader
 
 

@@ -11,10 +11,13 @@ from typing import Any
 import lightning.pytorch as pl
 import torch
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import SyncerRun, SyncerSettings, read_manifest
-from dd_lightning.transport import OperatorChannel, lookup
+from dd_lightning.syncer.checkpoints import read_manifest
+from dd_lightning.syncer.run import SyncerRun
+from dd_lightning.syncer.settings import SyncerSettings
+from dd_lightning.transport.learner_channel import OperatorChannel
+from dd_lightning.transport.rendezvous import lookup
 from tests.trainers import QUIET, WAIT_S, Regression, StartTogether
 
 

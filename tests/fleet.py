@@ -16,20 +16,18 @@ from dataclasses import dataclass
 import torch
 
 from dd_lightning.algorithm.outer import auto_momentum
-from dd_lightning.protocol import (
-    KEPT_VERSIONS,
-    Contribution,
-    Cuts,
-    Donations,
-    Layout,
-    SyncerConfig,
-    SyncerCore,
-    SyncerPlugin,
-)
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import messages as msg
 from dd_lightning.protocol.bandwidth.link_plan import cost
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.cuts import Cuts
+from dd_lightning.protocol.delivery.kept_versions import KEPT_VERSIONS
+from dd_lightning.protocol.donations import Donations
+from dd_lightning.protocol.layout import Layout
+from dd_lightning.protocol.messages import Contribution
 from dd_lightning.protocol.recovery.rollback import rolled_back
+from dd_lightning.protocol.run_state import SyncerPlugin
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests.fleet_checks import check_core, check_learner
 from tests.fleet_cuts import FleetCuts
 from tests.fleet_learner import TICK, Life, Rounded, Spec

@@ -15,8 +15,10 @@ from typing import Any
 from msgspec import Struct
 from torch import Tensor
 
-from dd_lightning.protocol import MOST_IDS, Layout, SyncerConfig
 from dd_lightning.protocol import learner_link as progress
+from dd_lightning.protocol.admission import MOST_IDS
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.layout import Layout
 
 LEAVES = (str, bytes, int, float, bool, type(None), Tensor, SyncerConfig, Layout, Struct, Enum)
 PARTS = ("dd_lightning.protocol",)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from dd_lightning.protocol import WINDOW, room_bytes
+from dd_lightning.protocol.donations import WINDOW
 from dd_lightning.protocol.members import FINISHING
+from dd_lightning.protocol.room import room_bytes
 from dd_lightning.protocol.rounds import PATIENCE
 
 

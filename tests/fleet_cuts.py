@@ -7,15 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dd_lightning.protocol import (
-    CutDone,
-    CutFailed,
-    CutRestore,
-    join_of_cut,
-    record_cut,
-    restore_cut,
-)
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.actions import CutDone, CutFailed
+from dd_lightning.protocol.cuts import CutRestore, join_of_cut, record_cut, restore_cut
 
 
 class FleetCuts:

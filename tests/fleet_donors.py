@@ -10,9 +10,9 @@ from types import SimpleNamespace
 
 import torch
 
-from dd_lightning.learner import InnerExchange
-from dd_lightning.protocol import Entry
+from dd_lightning.learner.inner_state import InnerExchange
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.donations import Entry
 from tests.fleet import Fleet
 from tests.fleet_learner import BOUNDARY, Life, Toy
 

@@ -11,9 +11,13 @@ from typing import Any
 import torch
 
 from dd_lightning import __version__
-from dd_lightning.protocol import Contribution, CutLink, LearnerCore, LearnerLink, StateLink
 from dd_lightning.protocol import learner_link as link_
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.cuts import CutLink
+from dd_lightning.protocol.donations import StateLink
+from dd_lightning.protocol.learner_core import LearnerCore
+from dd_lightning.protocol.learner_link import LearnerLink
+from dd_lightning.protocol.messages import Contribution
 
 MESSAGES_FIRST, BOUNDARY, TICK = 0, 1, 2  # order of what happens at one instant
 RATE = 0.01

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from dd_lightning.protocol import TO_SYNCER, Message, Query
+from dd_lightning.protocol.messages import TO_SYNCER, Message, Query
 
 STRANGERS: tuple[type[Message], ...] = typing.get_args(TO_SYNCER)  # a learner's, `Join` first
 KINDS = (*STRANGERS, Query)

@@ -10,7 +10,7 @@ import time
 
 import lightning.pytorch as pl
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from tests.trainers import QUIET, Regression, loader
 
 

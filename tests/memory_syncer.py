@@ -10,27 +10,21 @@ import threading
 import time
 from contextlib import contextmanager
 
-from dd_lightning.algorithm import build_outer_optimizer
-from dd_lightning.protocol import (
+from dd_lightning.algorithm.outer import build_outer_optimizer
+from dd_lightning.protocol import actions as act
+from dd_lightning.protocol.cuts import Cuts
+from dd_lightning.protocol.donations import Donations
+from dd_lightning.protocol.messages import (
     ContributionHeader,
-    Cuts,
-    Donations,
     Initial,
-    SyncerCore,
     decode_at_learner,
     decode_at_syncer,
     encode,
 )
-from dd_lightning.protocol import actions as act
-from dd_lightning.syncer import Merger, Theta
-from dd_lightning.transport import (
-    Arrival,
-    Disconnected,
-    PayloadCodec,
-    PayloadError,
-    encode_values,
-    require_finite,
-)
+from dd_lightning.protocol.syncer_core import SyncerCore
+from dd_lightning.syncer.module import Merger, Theta
+from dd_lightning.transport.frames import Arrival, Disconnected
+from dd_lightning.transport.payload import PayloadCodec, PayloadError, encode_values, require_finite
 
 TICK_S = 0.002
 LAST_DOWNLOAD_S = 60.0

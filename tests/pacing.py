@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from tests.trainers import WAIT_S, StartTogether, fit_plain, loader
 
 FREE_STEPS = 10  # at the start

@@ -6,9 +6,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from dd_lightning.protocol import Cuts, Donations, Member, SyncerConfig, SyncerCore
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.cuts import Cuts
+from dd_lightning.protocol.donations import Donations
+from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.syncer_core import SyncerCore
 
 TENSORS = (msg.TensorInfo("a", (2,)), msg.TensorInfo("b", (2,)))
 TOKENS = 10  # of a step

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dd_lightning.lab.network import WanProfile
-from dd_lightning.transport import DATA
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.transport.frames import DATA
 from tests.virtual_links import LATE_S, Links
 
 LENGTH_BYTES, ACK_BYTES = 8, 1

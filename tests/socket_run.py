@@ -6,7 +6,8 @@ import contextlib
 import threading
 
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import SyncerRun, SyncerSettings
+from dd_lightning.syncer.run import SyncerRun
+from dd_lightning.syncer.settings import SyncerSettings
 from tests.trainers import WAIT_S
 
 

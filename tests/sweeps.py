@@ -10,7 +10,8 @@ from typing import Any
 import yaml
 
 from dd_lightning.errors import SettingError
-from dd_lightning.records import summarize, write_summary
+from dd_lightning.records import summarize
+from dd_lightning.records.summary import write_summary
 from tests.tapes import Tape
 
 

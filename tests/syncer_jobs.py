@@ -8,21 +8,20 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dd_lightning.algorithm import NoCodec, dtype_name
-from dd_lightning.protocol import (
+from dd_lightning.algorithm.codecs import NoCodec, dtype_name
+from dd_lightning.protocol.actions import Merge
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.layout import Layout, build_layout
+from dd_lightning.protocol.messages import (
     Contribution,
     ContributionHeader,
-    Layout,
-    Merge,
     Payload,
-    SyncerConfig,
     TensorInfo,
     TensorPart,
     Version,
-    build_layout,
     checksum,
 )
-from dd_lightning.syncer import Merger, SyncerModule, Theta
+from dd_lightning.syncer.module import Merger, SyncerModule, Theta
 
 TENSORS = (
     TensorInfo("net.0.weight", (8, 6)),

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from dd_lightning.protocol import (
+from dd_lightning.protocol.messages import (
     Applied,
     ContributionHeader,
     Finish,

@@ -9,7 +9,7 @@ from typing import Any
 
 import jsonschema
 
-from dd_lightning.records import FIELDS
+from dd_lightning.records.tape import FIELDS
 
 SCHEMA = json.loads((Path(__file__).parent / "schema" / "summary.schema.json").read_text())
 DIGEST = "ab" * 32

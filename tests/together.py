@@ -11,7 +11,7 @@ import runpy
 import sys
 from pathlib import Path
 
-from dd_lightning.learner import Learner
+from dd_lightning.learner.learner import Learner
 from tests.syncer_process import until
 
 # The same as a method of a LightningModule, for two learners under `dd-lightning run`.

@@ -9,20 +9,27 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from dd_lightning.protocol import (
+from dd_lightning.protocol.messages import (
     Applied,
+    Attach,
     Checkpointed,
+    Clock,
+    ClockTaken,
     Closed,
     Contributed,
     ContributionHeader,
     CutOver,
     CutRecorded,
     CutTaken,
+    DataSummary,
     DonateState,
+    FilesPart,
+    FilesWanted,
     Finish,
     FinishNow,
     FirstBatches,
     Fragment,
+    FragmentWanted,
     Goodbye,
     Initial,
     Inner,
@@ -40,6 +47,7 @@ from dd_lightning.protocol import (
     Remark,
     RoomUpTo,
     SendInitial,
+    SlotGiven,
     StateChunk,
     StateComing,
     StateFailed,
@@ -55,23 +63,11 @@ from dd_lightning.protocol import (
     Welcome,
     checksum,
 )
-from dd_lightning.protocol.messages import (
-    Attach,
-    Clock,
-    ClockTaken,
-    DataSummary,
-    FilesPart,
-    FilesWanted,
-    FragmentWanted,
-    SlotGiven,
-)
-from dd_lightning.transport import (
-    KeptPayloads,
-    LearnerChannel,
-    Rendezvous,
-    SyncerChannel,
-    free_pair,
-)
+from dd_lightning.transport.addresses import free_pair
+from dd_lightning.transport.learner_channel import LearnerChannel
+from dd_lightning.transport.pieces import KeptPayloads
+from dd_lightning.transport.rendezvous import Rendezvous
+from dd_lightning.transport.syncer_channel import SyncerChannel
 
 MOST_BYTES = 128 << 20
 BOUND_S = 60.0  # on every wait of the tests: loose, for a busy machine

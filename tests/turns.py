@@ -14,8 +14,8 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 
-from dd_lightning.lab.simulate import RandomState
-from dd_lightning.learner import CommThread
+from dd_lightning.lab.simulate.time import RandomState
+from dd_lightning.learner.comm import CommThread
 from tests.trainers import WAIT_S
 
 

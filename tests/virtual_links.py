@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from dd_lightning.lab.network import WanProfile
-from dd_lightning.lab.simulate import Session, VirtualNetwork, VirtualSyncerChannel, VirtualTime
-from dd_lightning.learner import Bounds
-from dd_lightning.protocol import Progress
-from dd_lightning.transport import Arrival
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.lab.simulate.network import Session, VirtualNetwork, VirtualSyncerChannel
+from dd_lightning.lab.simulate.time import VirtualTime
+from dd_lightning.learner.comm import Bounds
+from dd_lightning.protocol.messages import Progress
+from dd_lightning.transport.frames import Arrival
 from tests.transport_samples import contribution
 
 PATIENT = Bounds(1000.0, 1000.0)

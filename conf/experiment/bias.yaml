@@ -29,7 +29,7 @@ algorithm:
   wait: ${study.arms.${study.arm}.wait}
 trainer: {max_steps: 120}
 task: {data: {split: group, group_losses: true}}
-checkpoint: {every_s: 1.5, keep: 5}  # their thetas are where scripts/study_bias.py measures merges
+checkpoint: {every_s: 1.5, keep: 5}  # their thetas are where scripts/studies/study_bias.py measures merges
 timeouts: {finish: 0.05}  # one step: nobody is alone with the model at the end
 
 hydra:

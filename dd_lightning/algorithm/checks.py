@@ -9,88 +9,49 @@ from __future__ import annotations
 import importlib
 import inspect
 import math
+import pkgutil
 from collections.abc import Collection, Mapping
 from numbers import Real
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.errors import wants_traceback as wants_traceback  # released under this name
 
 # --------------------------------------------------------------------- what settings may name
-
-
-class ImportPath(str):
-    """The dotted path of a class or function, which is imported when it is first used.
-
-    It also stands in for the class: calling it makes the object (of a function, returns it), and
-    attributes, `==`, `isinstance` and inheriting from it work as with the class.
-    """
-
-    def load(self) -> Any:
-        """Import the class or function."""
-        module, _, name = self.rpartition(".")
-        return getattr(importlib.import_module(module), name)
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        found = self.load()
-        return found(*args, **kwargs) if isinstance(found, type) or args or kwargs else found
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_") and name not in ("__name__", "__qualname__", "__bases__"):
-            raise AttributeError(name)  # copy and pickle ask, and are to see a string
-        return getattr(self.load(), name)
-
-    def __eq__(self, other: object) -> bool:
-        return self.load() is other if isinstance(other, type) else str(self) == other
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    __hash__ = str.__hash__
-
-    def __instancecheck__(self, instance: object) -> bool:
-        found = self.load()
-        return instance is found or (isinstance(found, type) and isinstance(instance, found))
-
-    def __mro_entries__(self, bases: object) -> tuple[type, ...]:
-        return (self.load(),)
 
 
 WEIGHTS = ("tokens", "uniform", "proportional", "auto")  # `algorithm.weights`
 # the default of `algorithm.average_tensors` in version 0.1, whose stored runs still have it
 DEFAULT_AVERAGE_PATTERN = r"(^|\.)(lm_head|head|unembed|output)\.weight$"
-# by name; what a program adds may be a class or a plain dotted path
-MERGE_RULES: dict[str, Any] = {
-    "rda": ImportPath("dd_lightning.algorithm.merge.RadialDirectional"),
-    "average": ImportPath("dd_lightning.algorithm.merge.Average"),
-    "isotropic": ImportPath("dd_lightning.algorithm.merge.Isotropic"),
-    "rda_rows": ImportPath("dd_lightning.algorithm.merge.RadialDirectionalRows"),
-    "whitened": ImportPath("dd_lightning.algorithm.merge.Whitened"),
-    "adaptive": ImportPath("dd_lightning.algorithm.merge.Adaptive"),
-    "whitened_average": ImportPath("dd_lightning.algorithm.merge.WhitenedAverage"),
-    "auto": ImportPath(
-        "dd_lightning.algorithm.merge.WhitenedAverage"
-    ),  # protocol/defaults/merge_choice.py
-    "iso_c": ImportPath("dd_lightning.algorithm.methods.IsoC"),
-    "sparse_average": ImportPath("dd_lightning.algorithm.methods.SparseAverage"),
+# the dotted path of each built-in choice, by name
+MERGE_RULES: dict[str, str] = {
+    "rda": "dd_lightning.algorithm.merge.RadialDirectional",
+    "average": "dd_lightning.algorithm.merge.Average",
+    "isotropic": "dd_lightning.algorithm.merge.Isotropic",
+    "rda_rows": "dd_lightning.algorithm.merge.RadialDirectionalRows",
+    "whitened": "dd_lightning.algorithm.merge.Whitened",
+    "adaptive": "dd_lightning.algorithm.merge.Adaptive",
+    "whitened_average": "dd_lightning.algorithm.merge.WhitenedAverage",
+    "auto": "dd_lightning.algorithm.merge.WhitenedAverage",  # protocol/defaults/merge_choice.py
+    "iso_c": "dd_lightning.algorithm.methods.IsoC",
+    "sparse_average": "dd_lightning.algorithm.methods.SparseAverage",
 }
-CODECS: dict[str, Any] = {
-    "none": ImportPath("dd_lightning.algorithm.codecs.NoCodec"),
-    "bf16": ImportPath("dd_lightning.algorithm.codecs.BFloat16Codec"),
-    "int8": ImportPath("dd_lightning.algorithm.codecs.Int8Codec"),
-    "int4": ImportPath("dd_lightning.algorithm.codecs.Int4Codec"),
-    "int2": ImportPath("dd_lightning.algorithm.codecs.Int2Codec"),
-    "int1": ImportPath("dd_lightning.algorithm.codecs.Int1Codec"),
+CODECS: dict[str, str] = {
+    "none": "dd_lightning.algorithm.codecs.NoCodec",
+    "bf16": "dd_lightning.algorithm.codecs.BFloat16Codec",
+    "int8": "dd_lightning.algorithm.codecs.Int8Codec",
+    "int4": "dd_lightning.algorithm.codecs.Int4Codec",
+    "int2": "dd_lightning.algorithm.codecs.Int2Codec",
+    "int1": "dd_lightning.algorithm.codecs.Int1Codec",
     # These two give a thin link fewer bits; see protocol/bandwidth/link_plan.py.
-    "auto": ImportPath("dd_lightning.algorithm.codecs.Int4Codec"),
-    "auto_int2": ImportPath("dd_lightning.algorithm.codecs.Int2Codec"),
-    "topk": ImportPath("dd_lightning.algorithm.top_k.TopKCodec"),
+    "auto": "dd_lightning.algorithm.codecs.Int4Codec",
+    "auto_int2": "dd_lightning.algorithm.codecs.Int2Codec",
+    "topk": "dd_lightning.algorithm.top_k.TopKCodec",
 }
-FRAGMENTERS: dict[str, Any] = {
-    "balanced": ImportPath("dd_lightning.algorithm.fragments.balanced_fragments"),
-    "layer": ImportPath("dd_lightning.algorithm.fragments.layer_fragments"),
-    "strided": ImportPath("dd_lightning.algorithm.fragments.strided_fragments"),
-    "tensor": ImportPath("dd_lightning.algorithm.fragments.tensor_fragments"),
+FRAGMENTERS: dict[str, str] = {
+    "balanced": "dd_lightning.algorithm.fragments.balanced_fragments",
+    "layer": "dd_lightning.algorithm.fragments.layer_fragments",
+    "strided": "dd_lightning.algorithm.fragments.strided_fragments",
+    "tensor": "dd_lightning.algorithm.fragments.tensor_fragments",
 }
 
 
@@ -178,8 +139,8 @@ def resolve(kind: str, spec: Any, registry: Mapping[str, Any]) -> Any:
     """
     if isinstance(spec, str):
         check_kind(kind, spec, registry)
-        entry = registry[spec]
-        return (ImportPath(entry) if isinstance(entry, str) else entry)()
+        found = pkgutil.resolve_name(registry[spec])
+        return found() if isinstance(found, type) else found
     # checked before a class is called: settings also arrive over the wire, and a class such as
     # subprocess.Popen must not be started because a message names it
     is_codec = registry is CODECS or kind.endswith("codec")

@@ -30,7 +30,6 @@ from dd_lightning.algorithm.sums import (
     pieces,
     scratch,
 )
-from dd_lightning.compatibility.deprecated import also_with_dtype_names
 
 _DTYPES = {
     "float32": torch.float32,
@@ -185,7 +184,6 @@ def codec_of_downloads(codec: Codec, keeps_length: bool = False) -> Codec:
     return found
 
 
-@also_with_dtype_names(dtype_from_name)
 @dataclass(frozen=True, slots=True)
 class NoCodec:
     """Codec `none`: raw values in their own dtype; contiguous CPU tensors are not copied."""
@@ -225,7 +223,6 @@ class _Deltas(Codec, InPieces):
         return computed(self.open(buffer, shape, dtype))
 
 
-@also_with_dtype_names(dtype_from_name, default="float32")
 class BFloat16Codec(_Deltas):
     """Codec `bf16`: deltas rounded to nearest even in bfloat16, relative error at most 2^-8.
 

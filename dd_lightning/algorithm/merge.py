@@ -35,7 +35,6 @@ from dd_lightning.algorithm.sums import (
 )
 from dd_lightning.algorithm.whitening import TILE, whiten
 from dd_lightning.algorithm.whitening_by_solve import whiten_by_solve
-from dd_lightning.compatibility.deprecated import old_member
 
 LEAST_SINGULAR = 1e-5  # of the largest singular value: smaller ones are rounding errors
 CANCELS = 0.1  # agreement below which products in float32 are not exact enough
@@ -352,15 +351,6 @@ class RadialDirectional(PiecewiseRule):
         if gradients.is_embedding or gradients.shape.numel() < self.min_numel:
             return gradients.average()
         return gradients.weighted_sum(gradients.directions.factors(self.cancel_below))
-
-    @old_member("use `merge_fragment`")
-    def merge_and_compare(
-        self, gradients: Sequence[Tensor], weights: Sequence[float]
-    ) -> tuple[Tensor, Directions]:
-        """The merged gradient, and how the gradients compare."""
-        sources, positive = _weighted(gradients, weights)
-        found = Directions.of(sources, positive, products(sources))
-        return self(list(map(torch.as_tensor, gradients)), list(weights)), found
 
 
 @dataclass(frozen=True, slots=True)

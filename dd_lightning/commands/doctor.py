@@ -30,7 +30,7 @@ from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.extras import how_to_install
 from dd_lightning.host.gpus import about_unusable_gpus, sign_of_gpus, usable_gpus
-from dd_lightning.protocol import Timeouts
+from dd_lightning.protocol.config import Timeouts
 
 THREAD_VARIABLES = (
     "OMP_NUM_THREADS",

@@ -25,10 +25,11 @@ from dd_lightning.commands.export_sources import Source, find_source, read_task
 from dd_lightning.commands.export_state import GIVE_LEARNER, TrainedState
 from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
-from dd_lightning.protocol import some_names
+from dd_lightning.protocol.model.fates import some_names
 from dd_lightning.protocol.saving.saved_steps import flaws, step_of
-from dd_lightning.syncer import cut_file, list_checkpoints, read_manifest
 from dd_lightning.syncer.best import best_files
+from dd_lightning.syncer.checkpoints import cut_file, read_manifest
+from dd_lightning.syncer.folder import list_checkpoints
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.parts import common_files, sound_checkpoint, syncer_folders
 from dd_lightning.syncer.shards.older_runs import disagreements, is_older

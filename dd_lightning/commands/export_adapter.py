@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dd_lightning.algorithm import canonical_name
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.commands.export_state import GIVE_LEARNER, TrainedState
 from dd_lightning.hub_models.pretrained import dtype_in, rebuild
 from dd_lightning.hub_models.pretrained_files import embeddings_of, former_vocabulary

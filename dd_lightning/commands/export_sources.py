@@ -13,7 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dd_lightning.algorithm import canonical_name, import_class
+from dd_lightning.algorithm.checks import import_class
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.checksums import is_sound
 from dd_lightning.commands.export_flags import FOLDERS
 from dd_lightning.commands.export_state import TrainedState

@@ -19,12 +19,12 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
-from dd_lightning.algorithm import canonical_name, split_name
+from dd_lightning.algorithm.fragments import canonical_name, split_name
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol import Extra, Fate, Why, some_names
-from dd_lightning.protocol.model.fates import IN_MODULE
+from dd_lightning.protocol.messages import Extra
+from dd_lightning.protocol.model.fates import IN_MODULE, Fate, Why, some_names
 from dd_lightning.theta import SyncerCheckpoint, build_network, load_into
-from dd_lightning.transport import digest_of, digest_text, tensor_of
+from dd_lightning.transport.extra import digest_of, digest_text, tensor_of
 
 GIVE_LEARNER = "Give `export` --learner FILE, a checkpoint or state_dict that holds them"
 NOT_STORED = "the run does not store their values"

@@ -14,7 +14,7 @@ import zmq
 
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import SettingError
-from dd_lightning.transport import (
+from dd_lightning.transport.keys import (
     ALLOWED_FILE,
     LEARNER,
     SYNCER_FILE,

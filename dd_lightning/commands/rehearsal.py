@@ -31,9 +31,12 @@ from dd_lightning.commands.status import address_of
 from dd_lightning.errors import SettingError
 from dd_lightning.host.gpus import about_unusable_gpus
 from dd_lightning.learner.process.interfaces import gloo_group
-from dd_lightning.protocol import Query
-from dd_lightning.records import format_bytes
-from dd_lightning.transport import OperatorChannel, each_syncer, load_dial_keys, lookup
+from dd_lightning.protocol.messages import Query
+from dd_lightning.records.summary import format_bytes
+from dd_lightning.transport.addresses import each_syncer
+from dd_lightning.transport.keys import load_dial_keys
+from dd_lightning.transport.learner_channel import OperatorChannel
+from dd_lightning.transport.rendezvous import lookup
 
 SHARED_MEMORY = Path("/dev/shm")
 LEAST_SHARED_BYTES = 2**30  # with GPUs; a container has 64 MiB unless it is given more

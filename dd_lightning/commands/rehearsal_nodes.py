@@ -24,7 +24,7 @@ from dd_lightning.learner.process.stopping import SignalStop
 from dd_lightning.learner.values import GroupValues, ModelValues
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.protocol.learner_core import rebased
-from dd_lightning.records import format_bytes
+from dd_lightning.records.summary import format_bytes
 
 RDMA = Path("/dev/infiniband")
 STATUS = Path("/proc/self/status")

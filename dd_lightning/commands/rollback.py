@@ -23,7 +23,8 @@ from dd_lightning.host.users import writing_privately
 from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import RunLock, RunLocked
-from dd_lightning.transport import Declined, each_syncer
+from dd_lightning.transport.addresses import each_syncer
+from dd_lightning.transport.learner_channel import Declined
 
 WAIT_S = 3600.0  # for a syncer to write two checkpoints and read one
 LOOK_S = 0.5

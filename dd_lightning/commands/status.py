@@ -27,20 +27,13 @@ from rich.text import Text
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import local_path
-from dd_lightning.records import SUMMARY, clean, plain_line, render
+from dd_lightning.records.live import plain_line, render
 from dd_lightning.records.overview import ENDED, TimeLeft, overview
-from dd_lightning.transport import (
-    OPERATOR,
-    Declined,
-    OperatorChannel,
-    each_syncer,
-    key_file,
-    load_dial_keys,
-    locate,
-    lookup,
-    parse_address,
-)
-from dd_lightning.transport.keys import OF_ITS_USER
+from dd_lightning.records.tape import SUMMARY, clean
+from dd_lightning.transport.addresses import each_syncer, locate, parse_address
+from dd_lightning.transport.keys import OF_ITS_USER, OPERATOR, key_file, load_dial_keys
+from dd_lightning.transport.learner_channel import Declined, OperatorChannel
+from dd_lightning.transport.rendezvous import lookup
 
 # --- How an operator's command reaches a running syncer: by address or run folder, bounded --------
 

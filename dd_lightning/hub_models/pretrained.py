@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from dd_lightning.algorithm import canonical_name
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.errors import SettingError
 
 LIBRARIES = ("peft", "transformers", "diffusers")

@@ -19,7 +19,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from dd_lightning.algorithm import canonical_name
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.errors import SettingError
 from dd_lightning.hub_models.pretrained import find_pretrained
 from dd_lightning.protocol.model.model_files import MOST_FILES_BYTES

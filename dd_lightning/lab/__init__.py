@@ -15,7 +15,7 @@ def callbacks_of_script() -> list[Any]:
     """What a run adds to the Trainer of such a script: an entry point that every Trainer calls."""
     if RUN_CONFIG not in os.environ:
         return []
-    from dd_lightning.lab.launch import AddCallbacks
+    from dd_lightning.lab.launch.callbacks import AddCallbacks
 
     return [AddCallbacks(os.environ[RUN_CONFIG])]
 

@@ -32,13 +32,14 @@ from dd_lightning.lab.commands.launch import (
 )
 from dd_lightning.lab.commands.shared_flags import as_settings, quoted
 from dd_lightning.lab.hydra_files import use_our_yaml_reader
-from dd_lightning.lab.launch import check_run_folder, close_fork_server
+from dd_lightning.lab.launch.configuration.command_line import check_run_folder
 from dd_lightning.lab.launch.configuration.refusals import one_line
 from dd_lightning.lab.launch.resuming.own_code import MAIN, reread_code, targets_in
+from dd_lightning.lab.launch.starter import close_fork_server
 from dd_lightning.lab.launch.sweep import CURVE_POINTS, holds_run, read_status
 from dd_lightning.lab.report.stored_settings import flatten, given_values, name_of
 from dd_lightning.lab.report.tables import Results, load_results
-from dd_lightning.records import SUMMARY
+from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.masking import mask
 
 __all__ = ["Results", "RunFailed", "compose", "launch", "load_results", "simulate"]

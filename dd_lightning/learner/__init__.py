@@ -2,9 +2,7 @@
 
 import lazy_loader
 
-from dd_lightning.compatibility.moved_modules import with_moved_modules
 from dd_lightning.learner.process.workers import protect_workers
 
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
-__getattr__ = with_moved_modules(__name__, __getattr__)
 protect_workers()  # a script may start a loader's workers before it makes its learner

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dd_lightning.protocol import Remark
+from dd_lightning.protocol.messages import Remark
 
 log = logging.getLogger(__name__)
 

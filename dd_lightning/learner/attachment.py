@@ -20,8 +20,18 @@ from dd_lightning.learner.comm import Comm, Delivery
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.state.other_state import OtherState, Snapshot
 from dd_lightning.learner.values import ModelValues
-from dd_lightning.protocol import (
+from dd_lightning.protocol.clock.follower import Follower
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.cuts import record_cut, restore_cut
+from dd_lightning.protocol.delivery.last_download import DownloadingLink, take_exact
+from dd_lightning.protocol.donations import StateLink
+from dd_lightning.protocol.learner_core import LearnerCore, Outgoing
+from dd_lightning.protocol.messages import (
+    RUN_STOPPED,
+    WORK_LOST,
     Applied,
+    Clock,
+    ClockTaken,
     Closed,
     Contribution,
     ContributionHeader,
@@ -32,27 +42,19 @@ from dd_lightning.protocol import (
     FinishNow,
     Fragment,
     Initial,
-    LearnerCore,
     Message,
-    Outgoing,
     Pull,
     Released,
     RoomUpTo,
     RoundKey,
-    StateLink,
     Stay,
-    SyncerConfig,
     TakeCut,
     Verdict,
+    Version,
     Welcome,
-    record_cut,
-    restore_cut,
 )
-from dd_lightning.protocol.clock.follower import Follower
-from dd_lightning.protocol.delivery.last_download import DownloadingLink, take_exact
-from dd_lightning.protocol.messages import RUN_STOPPED, WORK_LOST, Clock, ClockTaken, Version
 from dd_lightning.protocol.safeguards.guard import DEFERRED
-from dd_lightning.transport import encode_values
+from dd_lightning.transport.payload import encode_values
 
 log = logging.getLogger(__name__)
 

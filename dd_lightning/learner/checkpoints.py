@@ -26,7 +26,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from dd_lightning.algorithm import canonical_name
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.checksums import is_sound
 from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL, naming_errors, remove_partials, replacing, sync_folder

@@ -37,51 +37,47 @@ from dd_lightning.learner.exchange.workers import Worker, WorkerThread
 from dd_lightning.learner.options import check_codec
 from dd_lightning.learner.process.machine import codec_threads
 from dd_lightning.learner.transfers import Copies, Staging
-from dd_lightning.protocol import (
+from dd_lightning.protocol.config import SyncerConfig, Timeouts
+from dd_lightning.protocol.donations import CHUNK_BYTES
+from dd_lightning.protocol.layout import as_cut
+from dd_lightning.protocol.learner_link import (
     ATTACHED,
-    CHUNK_BYTES,
+    Deliver,
+    Fail,
+    LearnerLink,
+    Reconnect,
+    SendToSyncer,
+)
+from dd_lightning.protocol.messages import (
+    MOST_REMARK_CHARACTERS,
+    Attach,
     Contributed,
     Contribution,
     ContributionHeader,
-    Deliver,
     Extra,
-    Fail,
     Fragment,
+    Goodbye,
     Initial,
-    LearnerLink,
     Message,
     Pong,
-    Reconnect,
+    Remark,
     RoundKey,
-    SendToSyncer,
-    SyncerConfig,
     TensorInfo,
-    Timeouts,
     Version,
     Welcome,
-    as_cut,
 )
-from dd_lightning.protocol.messages import MOST_REMARK_CHARACTERS, Attach, Goodbye, Remark
 from dd_lightning.protocol.safeguards.merge_watch import MergeWatch
 from dd_lightning.settings.masking import mask_arguments, mask_text
-from dd_lightning.transport import (
-    WIDEST_BYTES,
-    Encoded,
-    KeptPayloads,
-    LearnerChannel,
-    Pace,
-    PayloadCodec,
-    ProtocolMismatch,
-    ReceivedVersions,
-    Rendezvous,
-    each_syncer,
-    load_dial_keys,
-    locate,
-    lookup,
-)
+from dd_lightning.transport.addresses import each_syncer, locate
 from dd_lightning.transport.bundle import ChannelBundle
-from dd_lightning.transport.learner_channel import KeyRefused
+from dd_lightning.transport.keys import load_dial_keys
+from dd_lightning.transport.learner_channel import KeyRefused, LearnerChannel
 from dd_lightning.transport.own_weights import with_own_bytes
+from dd_lightning.transport.payload import WIDEST_BYTES, Encoded, PayloadCodec
+from dd_lightning.transport.pieces import KeptPayloads
+from dd_lightning.transport.rendezvous import ProtocolMismatch, Rendezvous, lookup
+from dd_lightning.transport.tcp import Pace
+from dd_lightning.transport.versions import ReceivedVersions
 
 log = logging.getLogger(__name__)
 

@@ -38,7 +38,7 @@ from dd_lightning.learner.lightning import LightningModule, Trainer
 from dd_lightning.learner.loops.trainer_loops import UncopiedCallback
 from dd_lightning.learner.shards import is_dtensor, local_part, place_of
 from dd_lightning.learner.transfers import BackgroundCopy
-from dd_lightning.protocol import CutTaken
+from dd_lightning.protocol.messages import CutTaken
 
 log = logging.getLogger(__name__)
 

@@ -22,7 +22,8 @@ from dd_lightning.learner.inner_state import GroupInnerState, InnerState
 from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.transfers import StateCopies
 from dd_lightning.learner.values import GroupValues
-from dd_lightning.protocol import SyncerConfig, Welcome
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import Welcome
 
 FINISH, RESET, CUT_ORDERED, CUT_DUE = 1, 2, 4, 8  # flags at the end of a section
 

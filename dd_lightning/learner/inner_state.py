@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from dd_lightning.algorithm import canonical_name
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.learner.attachment import Attachment
 from dd_lightning.learner.group import Group, Op, Order
 from dd_lightning.learner.shards import (
@@ -35,15 +35,20 @@ from dd_lightning.learner.shards import (
 )
 from dd_lightning.learner.state.entries import is_plain
 from dd_lightning.learner.transfers import BackgroundCopy, StateCopies
-from dd_lightning.protocol import (
+from dd_lightning.protocol.donations import (
     CHUNK_BYTES,
     MOST_DONORS,
     MOST_ENTRIES,
     SIZES,
+    TAKES_LONG,
     WINDOW,
     Assembly,
-    DonateState,
     Entry,
+    StateSource,
+    TransferError,
+)
+from dd_lightning.protocol.messages import (
+    DonateState,
     Inner,
     Message,
     StateChunk,
@@ -52,11 +57,8 @@ from dd_lightning.protocol import (
     StateLoaded,
     StateOver,
     StateReceived,
-    StateSource,
-    TransferError,
     Welcome,
 )
-from dd_lightning.protocol.donations import TAKES_LONG
 
 log = logging.getLogger(__name__)
 

@@ -63,13 +63,13 @@ from dd_lightning.learner.state.copies import following
 from dd_lightning.learner.state.entries import stepping
 from dd_lightning.learner.state.global_weights import load_shared
 from dd_lightning.learner.wrappers import unwrapped
-from dd_lightning.protocol import (
+from dd_lightning.protocol.messages import (
+    BY_STEPS,
     MOST_REMARK_CHARACTERS,
     STOPPED_EARLY,
     Remark,
     Welcome,
 )
-from dd_lightning.protocol.messages import BY_STEPS
 from dd_lightning.version import __version__
 
 log = logging.getLogger(__name__)

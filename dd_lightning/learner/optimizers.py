@@ -15,7 +15,8 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
-from dd_lightning.algorithm import MuonWithAdamW, canonical_name
+from dd_lightning.algorithm import MuonWithAdamW
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.learner.shards import is_dtensor, is_encoded, local_part
 
 # entries that Adam, SGD, Muon, RMSprop, Adagrad, Adafactor and their relatives begin at zero

@@ -16,7 +16,7 @@ from typing import Any
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.errors import NotARun
-from dd_lightning.transport import load_dial_keys
+from dd_lightning.transport.keys import load_dial_keys
 
 DATA_MODES = ("seed", "shard", "none")
 CHOICES = {

@@ -17,7 +17,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from dd_lightning.algorithm import join_rows
+from dd_lightning.algorithm.fragments import join_rows
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import OutageError
 from dd_lightning.learner.attachment import Attachment
@@ -29,18 +29,10 @@ from dd_lightning.learner.exchange.unsent import save_unsent
 from dd_lightning.learner.inner_state import InnerExchange, InnerState
 from dd_lightning.learner.state.other_state import OtherState
 from dd_lightning.learner.transfers import StateCopies
-from dd_lightning.protocol import (
-    ATTACHED,
-    NOTHING_HELD,
-    Checkpointed,
-    Fragment,
-    JoinState,
-    LearnerCore,
-    Released,
-    SendInitial,
-    SyncerConfig,
-    Welcome,
-)
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.learner_core import NOTHING_HELD, JoinState, LearnerCore
+from dd_lightning.protocol.learner_link import ATTACHED
+from dd_lightning.protocol.messages import Checkpointed, Fragment, Released, SendInitial, Welcome
 from dd_lightning.scheduler import UNSENT
 
 log = logging.getLogger(__name__)

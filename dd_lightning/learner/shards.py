@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from dd_lightning.algorithm import canonical_name, index_of, shape_of
+from dd_lightning.algorithm.fragments import canonical_name, index_of, shape_of
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.group import Group
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Self
 
-from dd_lightning.compatibility.deprecated import OldStrategyMembers, with_options_as_attributes
 from dd_lightning.learner.hooks import LearnerHooks
 from dd_lightning.learner.inner import inner_strategy, over
 from dd_lightning.learner.lightning import Strategy
@@ -62,8 +61,7 @@ def _bare(named: type[CombinedStrategy], inner: type[Strategy]) -> Any:
     return object.__new__(_combined(named, inner))
 
 
-@with_options_as_attributes
-class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
+class DecoupledDiLoCoStrategy(CombinedStrategy):
     """Trains a Trainer's model as one learner of a Decoupled DiLoCo run::
 
         strategy = DecoupledDiLoCoStrategy(inner="ddp", data="shard")

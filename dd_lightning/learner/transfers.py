@@ -28,8 +28,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from dd_lightning.algorithm import PIECE, large_empty
-from dd_lightning.algorithm.sums import in_threads
+from dd_lightning.algorithm.sums import PIECE, in_threads, large_empty
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.process.machine import (
     BLENDED_FRAGMENTS,

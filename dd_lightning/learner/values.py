@@ -21,12 +21,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from dd_lightning.algorithm import (
-    MuonWithAdamW,
+from dd_lightning.algorithm import MuonWithAdamW, head_names
+from dd_lightning.algorithm.codecs import dtype_name
+from dd_lightning.algorithm.fragments import (
     canonical_name,
-    dtype_name,
     embedding_names,
-    head_names,
     index_of,
     shape_of,
     split_name,
@@ -61,8 +60,9 @@ from dd_lightning.learner.transfers import (
     copy_into,
     in_pieces,
 )
-from dd_lightning.protocol import TensorInfo, Why, checksum, some_names
-from dd_lightning.transport import as_real
+from dd_lightning.protocol.messages import TensorInfo, checksum
+from dd_lightning.protocol.model.fates import Why, some_names
+from dd_lightning.transport.extra import as_real
 
 log = logging.getLogger(__name__)
 

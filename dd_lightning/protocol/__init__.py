@@ -3,10 +3,3 @@
 No clock, socket, thread or Lightning in here, so that real runs, simulations and tests drive the
 same objects. `README.md` beside this package has the rules.
 """
-
-import lazy_loader
-
-from dd_lightning.compatibility.moved_modules import with_moved_modules
-
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
-__getattr__ = with_moved_modules(__name__, __getattr__)

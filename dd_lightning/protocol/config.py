@@ -15,14 +15,8 @@ from typing import Any, Literal
 
 import msgspec
 
-from dd_lightning.algorithm import (
-    CODECS,
-    FRAGMENTERS,
-    MERGE_RULES,
-    WEIGHTS,
-    check_kind,
-    check_outer,
-)
+from dd_lightning.algorithm.checks import CODECS, FRAGMENTERS, MERGE_RULES, WEIGHTS, check_kind
+from dd_lightning.algorithm.outer import check_outer
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.bandwidth.link_plan import is_adaptive
 from dd_lightning.protocol.defaults import automatic
@@ -146,9 +140,6 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     auto_version: int = 3  # of our own rules for a merge; 1: as until 0.5.0, 2: as until 0.8.0
 
     def __post_init__(self) -> None:
-        for spec in (self.merge, self.codec, self.fragmentation):
-            if isinstance(spec, dict) and isinstance(spec.get("_target_"), str):
-                spec["_target_"] = str(spec["_target_"])  # msgspec encodes no `ImportPath`
         for name, least in (("fragments", 1), ("sync_every", 2), ("overlap", 0), ("max_stale", 1)):
             if getattr(self, name) < least:
                 _fail(f"algorithm.{name}", getattr(self, name), f"an integer >= {least}")

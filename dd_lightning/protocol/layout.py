@@ -16,12 +16,11 @@ from typing import TypeVar
 
 import msgspec
 
-from dd_lightning.algorithm import (
-    FRAGMENTERS,
-    balanced_fragments,
+from dd_lightning.algorithm import balanced_fragments
+from dd_lightning.algorithm.checks import FRAGMENTERS, resolve
+from dd_lightning.algorithm.fragments import (
     check_partition,
     cut_large,
-    resolve,
     shape_of,
     shape_up_to,
     split_name,

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Any
 
-from dd_lightning.algorithm import Lateness, StepTime
+from dd_lightning.algorithm.grace import Lateness, StepTime
 from dd_lightning.protocol.accounts import Account
 from dd_lightning.protocol.messages import Join, Pull, Version
 

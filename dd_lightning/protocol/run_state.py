@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from msgspec import structs
 
-from dd_lightning.algorithm import GraceEstimator
+from dd_lightning.algorithm.grace import GraceEstimator
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.accounts import (
     Account,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from dd_lightning.algorithm import in_flight_bound
+from dd_lightning.algorithm.grace import in_flight_bound
 from dd_lightning.protocol.bandwidth import participation
 from dd_lightning.protocol.bandwidth.head_start import head_start_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD

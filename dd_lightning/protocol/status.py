@@ -13,7 +13,8 @@ from collections.abc import Iterable
 from statistics import fmean, median_low
 from typing import Any
 
-from dd_lightning.algorithm import MovingAverage, quantile, split_name
+from dd_lightning.algorithm.fragments import split_name
+from dd_lightning.algorithm.grace import MovingAverage, quantile
 from dd_lightning.protocol.accounts import element_weighted
 from dd_lightning.protocol.config import LATE_SHARE
 from dd_lightning.protocol.members import LOST, TRAINING, Member, median_rho, median_step

@@ -6,13 +6,14 @@ Lightning is imported only when a logger is made, so that the launcher can check
 from __future__ import annotations
 
 import inspect
+import pkgutil
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.algorithm.checks import ImportPath, refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.records.points import Point, RunInfo, flat_name, hparams_of
 from dd_lightning.records.tape import finite
@@ -48,9 +49,9 @@ def check_targets(loggers: Mapping[str, Mapping[str, Any] | None]) -> None:
 def _class_and_arguments(own: Mapping[str, Any], where: str) -> tuple[Any, dict[str, Any]]:
     arguments = {key: value for key, value in own.items() if key != TARGET}
     try:
-        kind = ImportPath(own[TARGET]).load()
+        kind = pkgutil.resolve_name(own[TARGET])
         inspect.getattr_static(kind, "log_metrics")
-    except (ImportError, AttributeError) as error:
+    except (ImportError, AttributeError, ValueError) as error:
         allowed = "a class of Lightning's loggers"
         raise refuse(f"{where}.{TARGET}", own[TARGET], allowed, f"Here: {error}.") from error
     try:

@@ -1,5 +1,1 @@
 """The syncer's process: the global parameters as a LightningModule, its server, its checkpoints."""
-
-import lazy_loader
-
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

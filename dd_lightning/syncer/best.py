@@ -14,8 +14,7 @@ from typing import Any
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import copy_atomically
-from dd_lightning.records import read_evaluations
-from dd_lightning.records.tape import TAPE, finite, read_recent
+from dd_lightning.records.tape import TAPE, finite, read_evaluations, read_recent
 from dd_lightning.syncer.folder import list_checkpoints
 from dd_lightning.syncer.history import part_names
 from dd_lightning.syncer.parts import syncer_folders

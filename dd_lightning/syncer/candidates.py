@@ -8,8 +8,10 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
-from dd_lightning.algorithm import Move, Source, as_source, computed, products
-from dd_lightning.protocol import Contribution, ContributionHeader, Merge
+from dd_lightning.algorithm.merge import Move
+from dd_lightning.algorithm.sums import Source, as_source, computed, products
+from dd_lightning.protocol.actions import Merge
+from dd_lightning.protocol.messages import Contribution, ContributionHeader
 from dd_lightning.protocol.safeguards.guard import Finding, Guard, Measured
 
 

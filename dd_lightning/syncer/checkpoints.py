@@ -35,11 +35,11 @@ from lightning_utilities.core.apply_func import apply_to_collection
 from torch import Tensor, UntypedStorage
 from torch.utils import serialization
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.checksums import read_json, sealed
 from dd_lightning.crash_points import reach
 from dd_lightning.files import PARTIAL, copy_atomically, replacing, write_atomically
-from dd_lightning.protocol import CutDone, WriteCheckpoint
+from dd_lightning.protocol.actions import CutDone, WriteCheckpoint
 from dd_lightning.syncer.folder import (
     Disk,
     list_checkpoints,

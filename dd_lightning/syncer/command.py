@@ -26,9 +26,10 @@ from dd_lightning.errors import ExitCode, OutageError, SettingError, report_erro
 from dd_lightning.files import naming_errors
 from dd_lightning.host.cores import usable_cores
 from dd_lightning.host.users import close_to_others, make_own_folder, private_files
-from dd_lightning.protocol import AUTO, MOVED
-from dd_lightning.records import write_summary
+from dd_lightning.protocol.actions import MOVED
+from dd_lightning.protocol.config import AUTO
 from dd_lightning.records.running_summary import read_results
+from dd_lightning.records.summary import write_summary
 from dd_lightning.syncer.machine import free_cores
 from dd_lightning.syncer.mirror import Replaced
 from dd_lightning.syncer.rebuilding import ask_learners
@@ -36,8 +37,7 @@ from dd_lightning.syncer.rollback import LiveRollback
 from dd_lightning.syncer.run import SyncerRun
 from dd_lightning.syncer.settings import SyncerSettings, parse
 from dd_lightning.syncer.shards.further import FurtherSyncer
-from dd_lightning.transport import Address, is_loopback, parse_address
-from dd_lightning.transport.addresses import whole_run
+from dd_lightning.transport.addresses import Address, is_loopback, parse_address, whole_run
 
 if TYPE_CHECKING:
     from dd_lightning.syncer.metrics import Monitor

@@ -8,33 +8,31 @@ from typing import Any
 
 from torch import Tensor
 
-from dd_lightning.algorithm import Opened
-from dd_lightning.protocol import (
-    CHUNK_BYTES,
-    AlgorithmConfig,
+from dd_lightning.algorithm.codecs import Opened
+from dd_lightning.protocol.actions import SendFragment
+from dd_lightning.protocol.config import AlgorithmConfig, SyncerConfig
+from dd_lightning.protocol.donations import CHUNK_BYTES
+from dd_lightning.protocol.layout import Layout, syncer_of
+from dd_lightning.protocol.messages import (
     ContributionHeader,
     Extra,
     Fragment,
     Initial,
-    Layout,
-    SendFragment,
     StateChunk,
-    SyncerConfig,
     Version,
 )
-from dd_lightning.protocol.layout import syncer_of
 from dd_lightning.syncer.module import Merger, Theta
 from dd_lightning.theta import SyncerCheckpoint, restored_extra
-from dd_lightning.transport import (
+from dd_lightning.transport.payload import (
     WIDEST_BYTES,
     Encoded,
     PayloadCodec,
     PayloadError,
-    Published,
-    SyncerChannel,
     encode_values,
     require_finite,
 )
+from dd_lightning.transport.syncer_channel import SyncerChannel
+from dd_lightning.transport.versions import Published
 
 
 def most_payload_bytes(most_elements: int) -> int:

@@ -6,8 +6,9 @@ import math
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from dd_lightning.protocol import AUTO, SyncerConfig, room_bytes
+from dd_lightning.protocol.config import AUTO, SyncerConfig
 from dd_lightning.protocol.defaults.merge_cost import MergeCost
+from dd_lightning.protocol.room import room_bytes
 from dd_lightning.protocol.saving.checkpoint_interval import BYTES_A_PARAMETER as CHECKPOINT_BYTES
 from dd_lightning.protocol.saving.checkpoint_interval import checkpoint_interval_s
 from dd_lightning.syncer.history import CheckpointInfo, thinned

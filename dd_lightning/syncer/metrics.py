@@ -22,8 +22,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from dd_lightning.protocol import MOVED
-from dd_lightning.transport import Address
+from dd_lightning.protocol.actions import MOVED
+from dd_lightning.transport.addresses import Address
 from dd_lightning.version import __version__
 
 STUCK_S = 120.0  # without a new status for so long, the server thread hangs

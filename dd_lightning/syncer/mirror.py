@@ -28,12 +28,13 @@ import msgspec
 import torch
 import xxhash
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.checksums import is_sound, read_json, sealed, unsealed, write_json
 from dd_lightning.errors import REPLACED, some_names
 from dd_lightning.files import is_url, replacing
-from dd_lightning.records import EVALUATIONS, TAPE, tape_parts
+from dd_lightning.records import tape_parts
 from dd_lightning.records.running_summary import STATE
+from dd_lightning.records.tape import EVALUATIONS, TAPE
 from dd_lightning.settings.masking import bare_url
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.checkpoints import LAST_CUT, complete_cuts, cut_file

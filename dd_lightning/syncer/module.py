@@ -20,51 +20,42 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import IterableDataset
 
-from dd_lightning.algorithm import (
-    MERGE_RULES,
-    MergeContext,
+from dd_lightning.algorithm import MergeContext, weighted_average
+from dd_lightning.algorithm.checks import MERGE_RULES, resolve
+from dd_lightning.algorithm.merge import (
     MergedFragment,
     Move,
-    Source,
-    build_outer_optimizer,
-    computed,
-    measure_step,
+    WhitenedAverage,
+    length_gain,
     merge_buffers,
     merge_fragment,
-    products,
-    resolve,
+    spectral_vectors,
+)
+from dd_lightning.algorithm.outer import (
+    auto_momentum,
+    build_outer_optimizer,
+    measure_step,
     step_in_pieces,
-    weighted_average,
 )
-from dd_lightning.algorithm.merge import WhitenedAverage, length_gain, spectral_vectors
-from dd_lightning.algorithm.outer import auto_momentum
-from dd_lightning.algorithm.sums import Scaled
-from dd_lightning.compatibility.deprecated import also_from_layout
+from dd_lightning.algorithm.sums import Scaled, Source, computed, products
 from dd_lightning.crash_points import reach
-from dd_lightning.protocol import (
-    AUTO,
-    KEPT_CHANGES,
-    KEPT_VERSIONS,
-    AlgorithmConfig,
-    Contribution,
-    Extra,
-    Layout,
-    Merge,
-    MergeResult,
-    SyncerConfig,
-    Version,
-    WriteCheckpoint,
-)
+from dd_lightning.protocol.actions import Merge, MergeResult, WriteCheckpoint
+from dd_lightning.protocol.config import AUTO, AlgorithmConfig, SyncerConfig
 from dd_lightning.protocol.defaults.merge_choice import rule_of
 from dd_lightning.protocol.defaults.merge_cost import shape_rule_of
-from dd_lightning.protocol.layout import fragments_of
+from dd_lightning.protocol.delivery.downloads import KEPT_CHANGES
+from dd_lightning.protocol.delivery.kept_versions import KEPT_VERSIONS
+from dd_lightning.protocol.layout import Layout, fragments_of
+from dd_lightning.protocol.messages import Contribution, Extra, Version
 from dd_lightning.protocol.recovery.lineage import MOST_LAG
 from dd_lightning.protocol.safeguards.guard import Guard
 from dd_lightning.syncer.candidates import Candidate, screen, size_of
 from dd_lightning.syncer.own_work import fit_own_work, start_of_work
 from dd_lightning.theta import FORMAT, STATE_KEY, stored_extra
-from dd_lightning.transport import PayloadCodec, Published, Steps, encode_values, merge_extra
 from dd_lightning.transport.copies import Copies
+from dd_lightning.transport.extra import merge_extra
+from dd_lightning.transport.payload import PayloadCodec, Steps, encode_values
+from dd_lightning.transport.versions import Published
 
 UNKNOWN_BASE = "base"
 SHRUNK = 3.0  # a re-anchor that shrinks a fragment so many times has replaced faulty weights
@@ -542,9 +533,6 @@ class SyncerModule(LightningModule):
             it will replace.
     """
 
-    @also_from_layout(
-        lambda layout, values, config, *rest: Merger(Theta(layout, values), config.algorithm, *rest)
-    )
     def __init__(
         self,
         merger: Merger,

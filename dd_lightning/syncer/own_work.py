@@ -17,10 +17,11 @@ from torch import Tensor
 
 from dd_lightning.algorithm import contribution_weight
 from dd_lightning.algorithm.sums import Scaled, Source, pieces
-from dd_lightning.protocol import AlgorithmConfig, Contribution, Merge
-from dd_lightning.protocol.messages import ContributionHeader
+from dd_lightning.protocol.actions import Merge
+from dd_lightning.protocol.config import AlgorithmConfig
+from dd_lightning.protocol.messages import Contribution, ContributionHeader
 from dd_lightning.syncer.candidates import Candidate
-from dd_lightning.transport import Published
+from dd_lightning.transport.versions import Published
 
 KEPT_SQUARE = {1: 0.64, 2: 0.88, 4: 1.0}  # of normal numbers' squared length, by the bits
 MOST_LENGTH = 1.5  # times the longest upload of a learner that needs no help

@@ -24,7 +24,7 @@ from dd_lightning.syncer.history import (
     with_parts,
 )
 from dd_lightning.syncer.shards.older_runs import count_of, is_older, older_files
-from dd_lightning.transport import each_syncer
+from dd_lightning.transport.addresses import each_syncer
 
 if TYPE_CHECKING:
     from torch import Tensor

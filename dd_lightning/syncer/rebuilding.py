@@ -17,13 +17,16 @@ from typing import Any
 import msgspec
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol import MOST_EPOCHS, Answer, Join, Query, SyncerConfig
+from dd_lightning.protocol.admission import MOST_EPOCHS
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.defaults.older_learners import taken_back
+from dd_lightning.protocol.messages import Answer, Join, Query
 from dd_lightning.syncer.folder import RunLock
 from dd_lightning.syncer.resuming import continued, overlay
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.settings import SyncerSettings, check_config
-from dd_lightning.transport import Arrival, SyncerChannel
+from dd_lightning.transport.frames import Arrival
+from dd_lightning.transport.syncer_channel import SyncerChannel
 
 log = logging.getLogger(__name__)
 POLL_S = 0.25

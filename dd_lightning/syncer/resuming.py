@@ -14,10 +14,10 @@ from typing import Any
 
 import msgspec
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import REPLACED, SettingError
-from dd_lightning.protocol import AUTO, FIXED, SyncerConfig
-from dd_lightning.protocol.config import IF_NOT_STORED
+from dd_lightning.protocol.admission import FIXED
+from dd_lightning.protocol.config import AUTO, IF_NOT_STORED, SyncerConfig
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.syncer.checkpoints import read_config
 from dd_lightning.syncer.folder import (

@@ -22,8 +22,8 @@ from dd_lightning.errors import SettingError
 from dd_lightning.files import copy_atomically, replacing
 from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.saving.saved_steps import step_of
-from dd_lightning.records import SUMMARY, TAPE, TapeWriter, last_second
 from dd_lightning.records.running_summary import STATE
+from dd_lightning.records.tape import SUMMARY, TAPE, TapeWriter, last_second
 from dd_lightning.records.tape_parts import copy_tape
 from dd_lightning.settings.masking import bare_url
 from dd_lightning.settings.yaml_files import read_stored, write_stored

@@ -23,23 +23,19 @@ import msgspec
 import yaml
 from lightning.pytorch import Callback, LightningModule, Trainer
 
-from dd_lightning.algorithm import join_rows, refuse
+from dd_lightning.algorithm.checks import refuse
+from dd_lightning.algorithm.fragments import join_rows
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import UNSAVED
 from dd_lightning.own_trainer import own_trainer
-from dd_lightning.protocol import (
-    MOVED,
-    CutRestore,
-    Cuts,
-    Donations,
-    Done,
-    Start,
-    SyncerCore,
-    SyncerPlugin,
-    Warn,
-)
-from dd_lightning.records import SCHEMA, TAPE, TapeError, TapeWriter, last_second
+from dd_lightning.protocol.actions import MOVED, Done, Warn
+from dd_lightning.protocol.cuts import CutRestore, Cuts
+from dd_lightning.protocol.donations import Donations
+from dd_lightning.protocol.run_state import Start, SyncerPlugin
+from dd_lightning.protocol.syncer_core import SyncerCore
+from dd_lightning.records import TapeError
 from dd_lightning.records.running_summary import RunningSummary
+from dd_lightning.records.tape import SCHEMA, TAPE, TapeWriter, last_second
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.syncer.checkpoints import (
     BackgroundCheckpointIO,
@@ -72,10 +68,10 @@ from dd_lightning.syncer.shards.migration import migrate
 from dd_lightning.syncer.site_news import sizes_on_tape
 from dd_lightning.syncer.status import TapeFeed, package_versions, without_paths
 from dd_lightning.theta import parameters_sha256, read_checkpoint
-from dd_lightning.transport import SyncerChannel
+from dd_lightning.transport.syncer_channel import SyncerChannel
 
 if TYPE_CHECKING:
-    from dd_lightning.records import RunLog
+    from dd_lightning.records.loggers import RunLog
 
 log = logging.getLogger(__name__)
 CLOSE_LOGS_S = 15.0  # at the end of a run, for all loggers together to write what is left
@@ -633,7 +629,7 @@ class SyncerRun:
 
     def _close_logs(self) -> None:
         if self._logs:
-            from dd_lightning.records import close_logs
+            from dd_lightning.records.loggers import close_logs
 
             close_logs(self._logs, self._close_logs_s)
 

@@ -16,24 +16,22 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dd_lightning.crash_points import reach
-from dd_lightning.protocol import Layout, SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.layout import Layout
 from dd_lightning.syncer.folder import Disk
 from dd_lightning.syncer.module import Bell, Merged
 from dd_lightning.syncer.settings import SyncerSettings
 from dd_lightning.syncer.shards.link import FromShard, Link, SocketLink
-from dd_lightning.transport import (
+from dd_lightning.transport.addresses import (
     Address,
     Ports,
-    StoreServer,
-    SyncerChannel,
-    SyncerKeys,
     free_pair,
     parse_address,
-    rendezvous_values,
+    require_loopback,
 )
-from dd_lightning.transport.addresses import require_loopback
-from dd_lightning.transport.keys import user_syncer_keys
-from dd_lightning.transport.rendezvous import of_a_shard
+from dd_lightning.transport.keys import SyncerKeys, user_syncer_keys
+from dd_lightning.transport.rendezvous import StoreServer, of_a_shard, rendezvous_values
+from dd_lightning.transport.syncer_channel import SyncerChannel
 
 MOST_FILES = 1 << 16
 MOVED = (

@@ -19,34 +19,37 @@ from typing import Any
 import msgspec
 
 from dd_lightning.crash_points import reach
-from dd_lightning.protocol import (
+from dd_lightning.protocol.actions import (
     MOVED,
     Action,
-    ContributionHeader,
     CopyToMirror,
     CutDone,
     CutFailed,
-    Cuts,
     Done,
     Forget,
-    Initial,
-    Join,
     Merge,
-    Message,
-    Query,
     Record,
     RelayState,
     Send,
     SendFragment,
     SetInitial,
-    StateChunk,
-    SyncerCore,
     Warn,
-    Welcome,
     WriteCheckpoint,
 )
+from dd_lightning.protocol.cuts import Cuts
 from dd_lightning.protocol.members import FINISHING
-from dd_lightning.protocol.messages import Attach, BetweenSyncers
+from dd_lightning.protocol.messages import (
+    Attach,
+    BetweenSyncers,
+    ContributionHeader,
+    Initial,
+    Join,
+    Message,
+    Query,
+    StateChunk,
+    Welcome,
+)
+from dd_lightning.protocol.syncer_core import SyncerCore
 from dd_lightning.syncer.checkpoints import (
     PartError,
     Saved,
@@ -76,13 +79,9 @@ from dd_lightning.syncer.status import (
     TapeFeed,
     UnknownPeers,
 )
-from dd_lightning.transport import (
-    Arrival,
-    Disconnected,
-    PayloadError,
-    SyncerChannel,
-    is_16_bit,
-)
+from dd_lightning.transport.frames import Arrival, Disconnected
+from dd_lightning.transport.payload import PayloadError, is_16_bit
+from dd_lightning.transport.syncer_channel import SyncerChannel
 
 log = logging.getLogger(__name__)
 LONGEST_POLL_S = 0.25  # a signal handler cannot wake the poll: its flag is read this often

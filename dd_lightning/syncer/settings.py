@@ -14,11 +14,11 @@ import yaml
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from dd_lightning.algorithm import check_choice, refuse
+from dd_lightning.algorithm.checks import check_choice, refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
-from dd_lightning.protocol import AUTO, PRESETS, SyncerConfig
-from dd_lightning.records import SUMMARY, TAPE
+from dd_lightning.protocol.config import AUTO, PRESETS, SyncerConfig
+from dd_lightning.records.tape import SUMMARY, TAPE
 from dd_lightning.settings.yaml_files import parse_yaml, read_checked
 from dd_lightning.syncer.checkpoints import cut_file, read_manifest
 from dd_lightning.syncer.flags import make_parser
@@ -32,16 +32,15 @@ from dd_lightning.syncer.folder import (
 from dd_lightning.syncer.mirror import Mirror, within
 from dd_lightning.syncer.mirror_seal import code_in
 from dd_lightning.syncer.resuming import LOOK_S, Past, continued, find_past, still_given
-from dd_lightning.transport import (
+from dd_lightning.transport.addresses import (
     Address,
-    SyncerKeys,
     is_loopback,
-    load_syncer_keys,
     parse_address,
     part_folder,
+    part_name,
     parts_in,
 )
-from dd_lightning.transport.addresses import part_name
+from dd_lightning.transport.keys import SyncerKeys, load_syncer_keys
 
 STAY_S = 365 * 86400  # timeouts.stay with --stay
 
@@ -208,7 +207,7 @@ def _load_loggers(given: list[str]) -> dict[str, dict[str, Any]]:
         found[name] = options
     if not found:
         return found
-    from dd_lightning.records import check_loggers
+    from dd_lightning.records.loggers import check_loggers
 
     return check_loggers(found)
 

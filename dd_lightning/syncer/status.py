@@ -17,13 +17,13 @@ from typing import Any
 import msgspec
 
 from dd_lightning.files import write_atomically
-from dd_lightning.protocol import Answer, Query
-from dd_lightning.records import MOST_WAITING_BYTES, TapeError, TapeWriter
+from dd_lightning.protocol.messages import Answer, Query
+from dd_lightning.records import TapeError
 from dd_lightning.records.site_reports import REPORT, SiteReports
-from dd_lightning.records.tape import without_secrets
+from dd_lightning.records.tape import MOST_WAITING_BYTES, TapeWriter, without_secrets
 from dd_lightning.syncer.folder import Disk
 from dd_lightning.syncer.history import CheckpointInfo
-from dd_lightning.transport import SyncerChannel
+from dd_lightning.transport.syncer_channel import SyncerChannel
 from dd_lightning.version import __version__
 
 MOST_A_SECOND = 5

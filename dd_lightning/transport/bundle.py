@@ -12,9 +12,8 @@ from collections.abc import Sequence
 
 import zmq
 
-from dd_lightning.protocol import Message
 from dd_lightning.protocol.layout import syncer_of
-from dd_lightning.protocol.messages import OF_A_FRAGMENT
+from dd_lightning.protocol.messages import OF_A_FRAGMENT, Message
 from dd_lightning.transport.frames import Arrival, Buffer, Disconnected
 from dd_lightning.transport.learner_channel import LearnerChannel
 

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from dd_lightning.algorithm import weighted_average
-from dd_lightning.protocol import MOST_EXTRA_BYTES, Extra, Fate
+from dd_lightning.protocol.messages import Extra
+from dd_lightning.protocol.model.fates import MOST_EXTRA_BYTES, Fate
 
 CHUNK = 1 << 18  # elements that `digest_of` takes at a time
 BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by bytes of an element

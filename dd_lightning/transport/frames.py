@@ -16,7 +16,8 @@ from dataclasses import dataclass
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from dd_lightning.protocol import Message, Payload, messages
+from dd_lightning.protocol import messages
+from dd_lightning.protocol.messages import Message, Payload
 
 FAILED = (
     zmq.Event.HANDSHAKE_FAILED_NO_DETAIL

@@ -15,7 +15,8 @@ from typing import Any
 
 import zmq
 
-from dd_lightning.protocol import Goodbye, Message, Query, messages
+from dd_lightning.protocol import messages
+from dd_lightning.protocol.messages import Goodbye, Message, Query
 from dd_lightning.transport import frames
 from dd_lightning.transport.addresses import Address
 from dd_lightning.transport.frames import (

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 from torch import Tensor
 
-from dd_lightning.protocol import Fragment
+from dd_lightning.protocol.messages import Fragment
 from dd_lightning.transport.payload import Encoded, encode_values
 
 

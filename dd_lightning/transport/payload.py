@@ -20,31 +20,34 @@ import torch
 import xxhash
 from torch import Tensor
 
-from dd_lightning.algorithm import (
-    CODECS,
-    PIECE,
+from dd_lightning.algorithm import Codec, outer_gradient
+from dd_lightning.algorithm.checks import CODECS, resolve
+from dd_lightning.algorithm.codecs import (
     BFloat16Codec,
-    Codec,
-    Difference,
     Int8Codec,
     NoCodec,
     Opened,
-    as_source,
-    computed,
+    codec_of_downloads,
+    codec_of_uploads,
     dtype_from_name,
     dtype_name,
-    each_piece,
-    large_empty,
-    outer_gradient,
-    pieces,
-    resolve,
+    works_in_pieces,
 )
-from dd_lightning.algorithm.codecs import codec_of_downloads, codec_of_uploads, works_in_pieces
 from dd_lightning.algorithm.keyframes import KeyframeCodec
-from dd_lightning.algorithm.sums import in_threads
+from dd_lightning.algorithm.sums import (
+    PIECE,
+    Difference,
+    as_source,
+    computed,
+    each_piece,
+    in_threads,
+    large_empty,
+    pieces,
+)
 from dd_lightning.algorithm.top_k import TopKCodec
-from dd_lightning.protocol import (
-    NON_FINITE,
+from dd_lightning.protocol.bandwidth.link_plan import is_adaptive
+from dd_lightning.protocol.learner_core import is_rounded
+from dd_lightning.protocol.messages import (
     Contribution,
     ContributionHeader,
     Payload,
@@ -52,8 +55,7 @@ from dd_lightning.protocol import (
     TensorPart,
     checksum,
 )
-from dd_lightning.protocol.bandwidth.link_plan import is_adaptive
-from dd_lightning.protocol.learner_core import is_rounded
+from dd_lightning.protocol.safeguards.guard import NON_FINITE
 from dd_lightning.transport.extra import check_extra
 
 BYTE_COUNT = "byte count"
@@ -219,7 +221,11 @@ class PayloadCodec:
         self._frozen = {tensor.name for tensor in tensors if tensor.kind == "frozen"}
         self._others: dict[str, PayloadCodec] = {}  # that thin links use, by their codec's name
         if is_adaptive(codec):
-            others = (CODECS["int2"](), CODECS["int1"](), KeyframeCodec())
+            others = (
+                resolve("codec", "int2", CODECS),
+                resolve("codec", "int1", CODECS),
+                KeyframeCodec(),
+            )
             self._others = {one.name: self._with(one) for one in others}
 
     def _with(self, codec: Codec) -> PayloadCodec:

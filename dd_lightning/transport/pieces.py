@@ -22,7 +22,8 @@ from dataclasses import replace
 import numpy as np
 import zmq
 
-from dd_lightning.protocol import Message, messages
+from dd_lightning.protocol import messages
+from dd_lightning.protocol.messages import Message
 from dd_lightning.transport.frames import (
     CONTROL,
     DATA,

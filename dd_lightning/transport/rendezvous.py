@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from dd_lightning.host.users import leads_to_another_user
-from dd_lightning.protocol import PROTOCOL_VERSION
+from dd_lightning.protocol.messages import PROTOCOL_VERSION
 from dd_lightning.transport.addresses import (
     Address,
     family_of,

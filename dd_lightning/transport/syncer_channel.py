@@ -18,7 +18,8 @@ from dataclasses import dataclass, field
 
 import zmq
 
-from dd_lightning.protocol import Corrupt, Message, messages
+from dd_lightning.protocol import messages
+from dd_lightning.protocol.messages import Corrupt, Message
 from dd_lightning.transport import frames
 from dd_lightning.transport.addresses import (
     Address,

@@ -17,19 +17,14 @@ import msgspec
 import torch
 from torch import Tensor
 
-from dd_lightning.algorithm import Opened, Source, as_source, pieces
+from dd_lightning.algorithm.codecs import Opened
 from dd_lightning.algorithm.keyframes import KeyframeCodec
-from dd_lightning.protocol import (
-    KEPT_VERSIONS,
-    NOTHING_HELD,
-    Extra,
-    Fate,
-    Fragment,
-    Payload,
-    SendFragment,
-    Version,
-)
-from dd_lightning.protocol.actions import MAIN, ROUNDED, DownloadPlan
+from dd_lightning.algorithm.sums import Source, as_source, pieces
+from dd_lightning.protocol.actions import MAIN, ROUNDED, DownloadPlan, SendFragment
+from dd_lightning.protocol.delivery.kept_versions import KEPT_VERSIONS
+from dd_lightning.protocol.learner_core import NOTHING_HELD
+from dd_lightning.protocol.messages import Extra, Fragment, Payload, Version
+from dd_lightning.protocol.model.fates import Fate
 from dd_lightning.transport.copies import Copies
 from dd_lightning.transport.own_weights import without_bytes
 from dd_lightning.transport.payload import (

@@ -31,7 +31,7 @@ from turns import in_turns
 
 from dd_lightning import DecoupledDiLoCoStrategy
 from dd_lightning.tasks.models import CausalLMModule
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 
 WARM_UP_TURNS = 6
 ACCELERATOR_TURN_STEPS = 8  # so that the host can run ahead of the device

@@ -10,7 +10,8 @@ from collections import defaultdict
 
 import torch
 
-from dd_lightning.algorithm import CODECS, Difference, pieces
+from dd_lightning.algorithm.checks import CODECS, resolve
+from dd_lightning.algorithm.sums import Difference, pieces
 
 ELEMENTS = 1 << 24
 REPEATS = 15
@@ -22,7 +23,7 @@ def main() -> None:
     error = torch.zeros(ELEMENTS, dtype=torch.bfloat16)
     seconds: dict[str, list[tuple[float, float]]] = defaultdict(list)
     for name in ("int4", "int8", "int2", "int1") * REPEATS:
-        codec = CODECS[name]()
+        codec = resolve("codec", name, CODECS)
         data = bytearray(codec.num_bytes(out.shape, out.dtype))
         opened = codec.open(data, out.shape, out.dtype)
         began = time.process_time()

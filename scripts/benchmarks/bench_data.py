@@ -40,7 +40,7 @@ from torchvision.transforms import v2
 
 from dd_lightning.tasks.streaming import CaptionStreamDataModule, TextStreamDataModule
 from dd_lightning.tasks.streaming.stream import LANES, Mixing, Position, RecordStream
-from dd_lightning.tasks.text import TextData
+from dd_lightning.tasks.text.prepare import TextData
 
 LENGTH = 1024  # of a sequence
 SEQUENCES = 8  # in a batch

@@ -38,19 +38,16 @@ from bench_overhead import (
 )
 from msgspec.structs import replace
 
-from dd_lightning.lab.launch import (
-    Child,
-    Interrupt,
-    ProcessStarter,
-    build_data,
-    check_settings,
-    end_all,
-    scrubbed_environment,
-    write_configs,
-)
-from dd_lightning.learner import DecoupledDiLoCoStrategy, InnerState, ModelValues
-from dd_lightning.protocol import Inner, Join, StateChunk, StateReceived, Welcome
-from dd_lightning.transport import LearnerChannel, lookup
+from dd_lightning.lab.launch.processes import Child, Interrupt, end_all, scrubbed_environment
+from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.lab.launch.starter import ProcessStarter, write_configs
+from dd_lightning.lab.launch.task import build_data
+from dd_lightning.learner.inner_state import InnerState
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.learner.values import ModelValues
+from dd_lightning.protocol.messages import Inner, Join, StateChunk, StateReceived, Welcome
+from dd_lightning.transport.learner_channel import LearnerChannel
+from dd_lightning.transport.rendezvous import lookup
 
 OVERRIDES = ["experiment=demo", "network=none", "task.data.batch_size=16"]
 MOST_P99 = 1.2

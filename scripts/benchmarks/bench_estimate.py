@@ -1,6 +1,7 @@
 """Bytes, times and peak memory of a real run, beside what `estimate` says.
 
-    python scripts/bench_estimate.py [--size 10M|100M|300M] [--folder RUN] [learners=3 ...]
+    python scripts/benchmarks/bench_estimate.py [--size 10M|100M|300M] [--folder RUN]
+        [learners=3 ...]
 
 Two learners train a GPT, one beside the syncer and one in Ireland. Steps are padded so that two
 cores have time for everything. The largest size takes ten minutes and most of 24 GB.
@@ -22,7 +23,8 @@ from pathlib import Path
 
 import psutil
 
-from dd_lightning.records import SUMMARY, TAPE, read_tape
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import SUMMARY, TAPE
 
 FRAGMENTS = 24
 OVERRIDES = [

@@ -20,8 +20,10 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.lab.launch import read_steps
-from dd_lightning.records import SUMMARY, TAPE, Lives, read_tape, times
+from dd_lightning.lab.launch.simulated import read_steps
+from dd_lightning.records import read_tape
+from dd_lightning.records.lives import Lives, times
+from dd_lightning.records.tape import SUMMARY, TAPE
 
 SKIPPED_STEPS = 20  # of each process of a learner: allocations, caches, its first applies
 UPTIME = 1.0

@@ -1,6 +1,7 @@
 """What a step boundary costs a learner of several ranks when nothing is due: its one all-reduce.
 
-`python scripts/bench_group.py [--ranks 2] [--boundaries 3000]`, on the CPUs of this machine.
+`python scripts/benchmarks/bench_group.py [--ranks 2] [--boundaries 3000]`,
+on the CPUs of this machine.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
 
-from dd_lightning.learner import Group
+from dd_lightning.learner.group import Group
 
 WARM_UP = 100
 WAIT = timedelta(seconds=60)

@@ -18,9 +18,10 @@ import lightning.pytorch as pl
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
-from dd_lightning.syncer import SyncerRun, SyncerSettings
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.syncer.run import SyncerRun
+from dd_lightning.syncer.settings import SyncerSettings
 
 WARM_UP = 100
 SYNC_EVERY = 50

@@ -30,7 +30,7 @@ import torch
 from torch import Tensor, nn
 
 from dd_lightning.learner import transfers, values
-from dd_lightning.protocol import Contribution
+from dd_lightning.protocol.messages import Contribution
 from dd_lightning.transport.payload import PayloadCodec, encode_values
 
 FRAGMENTS = 24

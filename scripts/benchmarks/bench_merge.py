@@ -1,8 +1,10 @@
 """What merging costs the syncer, and contributing costs a learner: CPU seconds per GB of float32.
 
-    python scripts/bench_merge.py [--elements 16777216] [--contributions 4 8] [--codec none int4]
-    python scripts/bench_merge.py --whitened
-    python scripts/bench_merge.py --billion [--threads 2] [--fragments 24] [--strips 1 2 4 8 0]
+    python scripts/benchmarks/bench_merge.py [--elements 16777216] [--contributions 4 8]
+        [--codec none int4]
+    python scripts/benchmarks/bench_merge.py --whitened
+    python scripts/benchmarks/bench_merge.py --billion [--threads 2] [--fragments 24]
+        [--strips 1 2 4 8 0]
 
 The syncer's way goes from received bytes to the bytes of the new version: check, decode, merge,
 outer step, encode. A learner's goes from its parameters to the bytes that are sent, and from
@@ -26,30 +28,17 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from dd_lightning.algorithm.whitening import has_bf16_products, operations
-from dd_lightning.learner import ModelValues
-from dd_lightning.protocol import (
-    Contribution,
-    ContributionHeader,
-    Fragment,
-    Layout,
-    Merge,
-    SendFragment,
-    SyncerConfig,
-    TensorInfo,
-    build_layout,
-)
+from dd_lightning.learner.values import ModelValues
+from dd_lightning.protocol.actions import Merge, SendFragment
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.defaults.merge_choice import LEAST_BF16_TILE, Choice
 from dd_lightning.protocol.defaults.merge_cost import STRIPS, MergeCost
-from dd_lightning.syncer import Merger, SyncerModule, Theta
+from dd_lightning.protocol.layout import Layout, build_layout
+from dd_lightning.protocol.messages import Contribution, ContributionHeader, Fragment, TensorInfo
 from dd_lightning.syncer.candidates import screen
-from dd_lightning.transport import (
-    Encoded,
-    PayloadCodec,
-    Published,
-    ReceivedVersions,
-    encode_values,
-    require_finite,
-)
+from dd_lightning.syncer.module import Merger, SyncerModule, Theta
+from dd_lightning.transport.payload import Encoded, PayloadCodec, encode_values, require_finite
+from dd_lightning.transport.versions import Published, ReceivedVersions
 
 ROWS = 4096
 REPEATS = 3

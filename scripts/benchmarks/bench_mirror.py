@@ -21,9 +21,9 @@ import torch
 from bench_merge import SyncerSide
 
 from dd_lightning.files import replacing
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.saving.checkpoints import mirror_interval_s
-from dd_lightning.syncer import Started
+from dd_lightning.syncer.folder import Started
 from dd_lightning.syncer.mirror import Mirror
 from dd_lightning.theta import STATE_KEY
 

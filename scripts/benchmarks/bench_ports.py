@@ -18,9 +18,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from dd_lightning import transport
-from dd_lightning.protocol import Progress, StateChunk, StatePayload, checksum
-from dd_lightning.transport import Arrival, LearnerChannel, Rendezvous, SyncerChannel
+from dd_lightning.protocol.messages import Progress, StateChunk, StatePayload, checksum
+from dd_lightning.transport.addresses import parse_address
+from dd_lightning.transport.frames import Arrival
+from dd_lightning.transport.keys import load_dial_keys, load_syncer_keys, new_keys
+from dd_lightning.transport.learner_channel import LearnerChannel
+from dd_lightning.transport.rendezvous import Rendezvous, StoreServer, rendezvous_values
+from dd_lightning.transport.syncer_channel import SyncerChannel
 
 HOST = "127.0.0.1"
 PAYLOAD_BYTES = 64 << 20
@@ -68,19 +72,17 @@ def main() -> None:
     data = os.urandom(PAYLOAD_BYTES)
     with contextlib.ExitStack() as close:
         folder = Path(close.enter_context(tempfile.TemporaryDirectory()))
-        transport.new_keys(folder, ["0"], "me")
-        keys = transport.load_dial_keys(folder / "learner-0.key")
-        channel = SyncerChannel(
-            HOST, keys=transport.load_syncer_keys(folder / "syncer.key", folder)
-        )
+        new_keys(folder, ["0"], "me")
+        keys = load_dial_keys(folder / "learner-0.key")
+        channel = SyncerChannel(HOST, keys=load_syncer_keys(folder / "syncer.key", folder))
         close.callback(channel.close)
-        values = transport.rendezvous_values("bench", channel.port)
-        store = transport.StoreServer(f"tcp://{HOST}:0", values, origins=channel.origins)
+        values = rendezvous_values("bench", channel.port)
+        store = StoreServer(f"tcp://{HOST}:0", values, origins=channel.origins)
         close.callback(store.close)
         receiver = Receiver(channel)
         close.enter_context(ThreadPoolExecutor(1)).submit(receiver.run)
         close.callback(receiver.stop.set)
-        ports = [channel.port, transport.parse_address(store.address).port]
+        ports = [channel.port, parse_address(store.address).port]
         taken: dict[int, list[tuple[float, float]]] = {port: [] for port in ports}
         for turn in range(options.turns):
             order = ports if turn % 2 == 0 else ports[::-1]  # so that drift favours neither

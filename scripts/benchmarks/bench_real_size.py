@@ -24,7 +24,8 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.protocol.defaults.automatic import SHORT_RUN_STEPS
-from dd_lightning.records import SUMMARY, TAPE, read_tape
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import SUMMARY, TAPE
 
 COMMAND = (sys.executable, "-m", "dd_lightning.cli")
 LEARNER = Path(__file__).with_name("sleeping_learner.py")

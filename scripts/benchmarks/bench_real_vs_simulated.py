@@ -1,6 +1,7 @@
 """Runs of real processes, each beside its simulation with the step times that it measured.
 
-python scripts/bench_real_vs_simulated.py [--runs 3] [--json] [learners=3 network=us_eu ...]
+python scripts/benchmarks/bench_real_vs_simulated.py [--runs 3] [--json]
+    [learners=3 network=us_eu ...]
 """
 
 from __future__ import annotations

@@ -26,10 +26,10 @@ import msgspec
 from fleet_rows import FleetRows, Row
 
 from dd_lightning.lab.launch.finish import finish_run
-from dd_lightning.lab.report import report_run
-from dd_lightning.records import TAPE, TapeWriter
+from dd_lightning.lab.report.page import report_run
 from dd_lightning.records.loggers import RunInfo, RunLog
 from dd_lightning.records.running_summary import EVERY_S, STATE, read_record
+from dd_lightning.records.tape import TAPE, TapeWriter
 from dd_lightning.records.tape_parts import parts_folder, uncompressed
 
 FRAGMENTS = 24

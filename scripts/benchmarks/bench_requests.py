@@ -28,12 +28,13 @@ import psutil
 from sleeping_learner import LENGTH, VOCABULARY
 
 from dd_lightning import cli
-from dd_lightning.protocol import SyncerConfig
-from dd_lightning.records import TAPE, read_tape
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.yaml_files import parse_yaml
 from dd_lightning.syncer.checkpoints import Unwritten
 from dd_lightning.syncer.machine import LAUNCHER_BYTES, request_for
-from dd_lightning.transport import new_keys
+from dd_lightning.transport.keys import new_keys
 
 LEARNER = Path(__file__).with_name("sleeping_learner.py")
 DISK_RATE = 60e6  # bytes a second

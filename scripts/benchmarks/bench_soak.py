@@ -71,7 +71,7 @@ def wait_for_merges(folder: Path, merges: int) -> None:
 
 def describe_merges(folder: Path) -> None:
     """Print the longest time without a merge, of the run and of each learner."""
-    from dd_lightning.records import read_events
+    from dd_lightning.records.tape import read_events
 
     merges = [row for row in read_events(folder) if row["event"] == "merge"]
     for name in ("the run", *LEARNERS):

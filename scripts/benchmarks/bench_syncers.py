@@ -23,10 +23,12 @@ import psutil
 import torch
 
 from dd_lightning.learner.comm import Dialer
-from dd_lightning.protocol import LearnerCore, LearnerLink, SyncerConfig
 from dd_lightning.protocol import messages as msg
-from dd_lightning.protocol.learner_link import Deliver, SendToSyncer
-from dd_lightning.transport import Arrival, Encoded, PayloadCodec
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.learner_core import LearnerCore
+from dd_lightning.protocol.learner_link import Deliver, LearnerLink, SendToSyncer
+from dd_lightning.transport.frames import Arrival
+from dd_lightning.transport.payload import Encoded, PayloadCodec
 
 FRAGMENTS = 8
 SETTINGS = (

@@ -1,6 +1,7 @@
 """Compares runs of M learners with plain Lightning: one learner, and one with M times the batch.
 
-python scripts/compare_baselines.py RUN [RUN ...]    (folders of experiment=demo, one for each seed)
+python scripts/benchmarks/compare_baselines.py RUN [RUN ...]    (folders of experiment=demo,
+one for each seed)
 
 It ends with 1 unless the runs have a clearly lower loss than the single learner.
 """
@@ -20,8 +21,13 @@ from typing import Any
 import lightning.pytorch as pl
 import yaml
 
-from dd_lightning.lab.launch import VALIDATION_LOSS, build_data, build_module, validation_trainer
-from dd_lightning.records import compare_bytes, format_bytes
+from dd_lightning.lab.launch.task import (
+    VALIDATION_LOSS,
+    build_data,
+    build_module,
+    validation_trainer,
+)
+from dd_lightning.records.summary import compare_bytes, format_bytes
 
 KINDS = ("decoupled", "single learner", "M times the batch")
 ENOUGH_SPREADS = 2.0  # between the mean loss of the runs and that of the single learner

@@ -240,7 +240,8 @@ def measure_torchft(folder: Path, steps: int, quick: bool = False) -> Iterator[C
 
 def measure_ours(folder: Path, steps: int, quick: bool = False) -> Iterator[Cost]:
     """With each of the settings; the helper is the syncer."""
-    from dd_lightning.records import TAPE, read_tape  # it is not in the environment of torchft
+    from dd_lightning.records import read_tape  # it is not in the environment of torchft
+    from dd_lightning.records.tape import TAPE
 
     python = Path(sys.executable)
     ways = list(OURS.items())

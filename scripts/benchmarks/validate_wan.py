@@ -1,6 +1,7 @@
 """Measures what the shaping proxy does to request-acknowledge times: model and measured.
 
-python scripts/validate_wan.py three_continents [bandwidth_scale=0.1 syncer_region=eu_west ...]
+python scripts/benchmarks/validate_wan.py three_continents
+    [bandwidth_scale=0.1 syncer_region=eu_west ...]
 """
 
 from __future__ import annotations
@@ -22,8 +23,9 @@ from typing import Any, Self
 from hydra import compose, initialize_config_dir
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.network import LINK_SETTINGS, LinkModel, WanProfile
-from dd_lightning.transport import free_pair
+from dd_lightning.lab.network.link import LinkModel
+from dd_lightning.lab.network.profiles import LINK_SETTINGS, WanProfile
+from dd_lightning.transport.addresses import free_pair
 
 SIZES = (10_000, 100_000, 1_000_000, 8_000_000)
 REPEATS = 5

@@ -15,11 +15,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from dd_lightning.protocol import LearnerCore, LearnerLink, SyncerConfig, SyncerCore
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import messages as msg
 from dd_lightning.protocol.bandwidth.link_plan import FULL_BITS, SCALE_BITS, WHOLE_BITS, cost
-from dd_lightning.protocol.learner_link import Deliver, SendToSyncer
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.learner_core import LearnerCore
+from dd_lightning.protocol.learner_link import Deliver, LearnerLink, SendToSyncer
+from dd_lightning.protocol.syncer_core import SyncerCore
 
 MAX_STEPS = 250_000  # a month of steps of 10 s; it decides the settings that are `auto`
 LATENCY_S = 0.03

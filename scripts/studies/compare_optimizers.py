@@ -1,6 +1,7 @@
 """Compares learning alone, data-parallel and decoupled, each with AdamW and with Muon.
 
-python scripts/compare_optimizers.py compare_text [compare_vision ...] [--folder runs/optimizers]
+python scripts/studies/compare_optimizers.py compare_text [compare_vision ...]
+    [--folder runs/optimizers]
 
 The learning rate of each row is chosen by the loss on one half of the validation samples, with a
 seed of its own; the table has the losses on the other half. Runs that have finished are not made

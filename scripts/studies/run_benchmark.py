@@ -31,9 +31,8 @@ from benchmark_tables import (
 from omegaconf import OmegaConf
 from stored_runs import StoredRuns
 
-from dd_lightning.lab.report import read_study
-from dd_lightning.lab.report.study import runs_csv
-from dd_lightning.records import SUMMARY, runs_in
+from dd_lightning.lab.report.study import read_study, runs_csv
+from dd_lightning.records.tape import SUMMARY, runs_in
 from dd_lightning.settings.yaml_files import read_yaml
 
 EXPERIMENT = HOME / "conf" / "experiment" / "benchmark.yaml"

@@ -12,8 +12,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from dd_lightning.lab.report import report_study
-from dd_lightning.records import runs_in
+from dd_lightning.lab.report.study_report import report_study
+from dd_lightning.records.tape import runs_in
 from dd_lightning.version import __version__
 
 HOME = Path(__file__).resolve().parents[2]

@@ -115,7 +115,8 @@ class VersionedRuns(StoredRuns):
         return stored is None or (self.renews and stored.get("version") != __version__)
 
     def measure(self, command: str) -> dict[str, Any]:
-        from dd_lightning.records import TAPE, read_tape
+        from dd_lightning.records import read_tape
+        from dd_lightning.records.tape import TAPE
 
         with tempfile.TemporaryDirectory() as folder:
             summary = summary_of(command, folder)

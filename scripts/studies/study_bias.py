@@ -31,29 +31,17 @@ import torch
 from run_studies import RESULTS, write_between
 from torch import Tensor
 
-from dd_lightning.algorithm import (
-    MERGE_RULES,
-    MergeRule,
-    canonical_name,
-    computed,
-    join_rows,
-    merge_fragment,
-    outer_gradient,
-    resolve,
-    split_name,
-)
-from dd_lightning.lab.launch import build_data, build_module
-from dd_lightning.lab.report import (
-    GREY,
-    LINES,
-    Group,
-    house_style,
-    new_figure,
-    read_study,
-    save_figure,
-)
-from dd_lightning.records import TAPE, read_tape, runs_in
-from dd_lightning.syncer import list_checkpoints
+from dd_lightning.algorithm import MergeRule, outer_gradient
+from dd_lightning.algorithm.checks import MERGE_RULES, resolve
+from dd_lightning.algorithm.fragments import canonical_name, join_rows, split_name
+from dd_lightning.algorithm.merge import merge_fragment
+from dd_lightning.algorithm.sums import computed
+from dd_lightning.lab.launch.task import build_data, build_module
+from dd_lightning.lab.report.study import Group, read_study
+from dd_lightning.lab.report.style import GREY, LINES, house_style, new_figure, save_figure
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import TAPE, runs_in
+from dd_lightning.syncer.folder import list_checkpoints
 from dd_lightning.theta import load_theta, read_checkpoint
 
 if TYPE_CHECKING:

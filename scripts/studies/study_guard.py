@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.lab.api import compose, simulate
-from dd_lightning.records import TAPE, read_tape
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import TAPE
 
 FAULTS = ("huge", "bit", "rate", "nan")
 SETTINGS = (

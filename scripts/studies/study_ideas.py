@@ -17,10 +17,10 @@ from unittest import mock
 import torch
 from compare_optimizers import SEEDS, Row
 
-from dd_lightning.lab.launch import load_trained
+from dd_lightning.lab.launch.task import load_trained
 from dd_lightning.protocol import run_state
 from dd_lightning.protocol.run_state import RoundBook
-from dd_lightning.syncer import list_checkpoints
+from dd_lightning.syncer.folder import list_checkpoints
 from dd_lightning.theta import load_parameters, load_theta
 
 AVERAGED = 8  # checkpoints

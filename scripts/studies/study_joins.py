@@ -30,10 +30,11 @@ import torch
 from study_links import COMMON, MODELS, measure
 from torch import Tensor
 
-from dd_lightning.algorithm import Int8Codec
+from dd_lightning.algorithm.codecs import Int8Codec
 from dd_lightning.learner.inner_state import finite_tensor
-from dd_lightning.protocol import Entry
-from dd_lightning.records import TAPE, read_tape
+from dd_lightning.protocol.donations import Entry
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import TAPE
 from dd_lightning.version import __version__
 
 STEPS = 720

@@ -23,12 +23,13 @@ from statistics import fmean
 
 import torch
 
-from dd_lightning.algorithm import Int4Codec
+from dd_lightning.algorithm.codecs import Int4Codec
 from dd_lightning.lab.api import compose, simulate
-from dd_lightning.lab.network import BITS_PER_BYTE
+from dd_lightning.lab.network.link import BITS_PER_BYTE
 from dd_lightning.lab.simulate.stand_in import element_bytes
 from dd_lightning.protocol.defaults.automatic import decide
-from dd_lightning.records import TAPE, read_tape
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import TAPE
 from dd_lightning.tasks.text.docstrings import GROUPS
 
 SIZES = {"150M": (150e6, 0.3), "1B": (1e9, 1.0), "7B": (7e9, 5.0)}  # parameters, seconds a step

@@ -14,9 +14,8 @@ import lightning.pytorch as pl
 import numpy as np
 from torch.utils.data import DataLoader
 
-from dd_lightning.compatibility.deprecated import also_with_split_seventh
 from dd_lightning.errors import SettingError
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.group_losses import GroupedCollate
 
 from .groups import Groups, first_groups, read_groups
@@ -65,7 +64,6 @@ class ShardDataModule(pl.LightningDataModule):
 
     settings: type[DataSettings]
 
-    @also_with_split_seventh(("iid", "dirichlet", *NATURAL))
     def __init__(
         self,
         batch_size: int = 8,

@@ -23,7 +23,7 @@ from braceexpand import braceexpand
 from fsspec.utils import glob_translate
 
 from dd_lightning.errors import SettingError
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 
 from . import fetch, web
 from .progress import ProgressLog

@@ -14,7 +14,7 @@ from typing import Any
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 
 from .fetch import PIPE, SETTING, fingerprint, local_path
 from .files import File, by_role, describe, list_files, with_sizes

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 
 from .conversations import (
     BESIDE_TURNS,

@@ -1,4 +1,3 @@
-from .base import PretrainingModule as PretrainingModule
 from .causal_lm import CausalLMModule as CausalLMModule
 from .classifier import ClassifierModule as ClassifierModule
 from .clip import CLIPModule as CLIPModule

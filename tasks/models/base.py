@@ -16,7 +16,7 @@ from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
 
 from dd_lightning.errors import SettingError
-from dd_lightning.records import write_mfu
+from dd_lightning.records.utilization import write_mfu
 from dd_lightning.tasks.group_losses import SET_NAME
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config, optimizer_of
 

@@ -123,7 +123,7 @@ class ClassifierModule(PretrainingModule):
         self.configure_model()
 
     def _count_classes(self) -> int:
-        from dd_lightning.tasks.streaming import class_names
+        from dd_lightning.tasks.streaming.sources import class_names
 
         return self._set_classes(len(class_names(*self._data)), "the data has")
 

@@ -13,12 +13,12 @@ import numpy as np
 import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
-from dd_lightning.records import Account
-from dd_lightning.tasks.data import StreamPlan
+from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.data.records import (
     Formats,
     Inspector,
 )
+from dd_lightning.tasks.data.stream import StreamPlan
 
 from .feeds import Feed, Mixture
 from .shares import Source

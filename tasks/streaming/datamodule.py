@@ -19,11 +19,11 @@ from torch.utils.data import DataLoader
 
 from dd_lightning.errors import SettingError
 from dd_lightning.host.cores import cores_of_rank
-from dd_lightning.records import ACCOUNT, Account
-from dd_lightning.tasks.data import StreamPlan
+from dd_lightning.records.data_account import ACCOUNT, Account
 from dd_lightning.tasks.data.encodings import UTF8, check_encoding
 from dd_lightning.tasks.data.hub_datasets import share_listings
 from dd_lightning.tasks.data.records import MAX_SKIPPED, Formats, Inspector
+from dd_lightning.tasks.data.stream import StreamPlan
 from dd_lightning.tasks.group_losses import in_named_set
 
 from .batches import Batches, Ingredient, Receipt, Recipe

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from dd_lightning.errors import SettingError
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.data.conversations import Messages
 from dd_lightning.tasks.data.fetch import PIPE
 from dd_lightning.tasks.data.progress import ProgressLog

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from dd_lightning.errors import SettingError
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.data import images
 from dd_lightning.tasks.data.conversations import captioned
 from dd_lightning.tasks.data.records import (

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from dd_lightning.protocol.accounts import in_batches
-from dd_lightning.records import Account
-from dd_lightning.tasks.data import StreamPlan
+from dd_lightning.records.data_account import Account
+from dd_lightning.tasks.data.stream import StreamPlan
 
 from .batches import Receipt
 from .stream import SHUFFLE_BYTES

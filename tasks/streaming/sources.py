@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.data.encodings import decode_text
 from dd_lightning.tasks.data.fetch import open_file
 from dd_lightning.tasks.data.files import (

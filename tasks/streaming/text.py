@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.data.encoder import DocumentEncoder
 from dd_lightning.tasks.data.texts import IGNORED, TextFormats
 

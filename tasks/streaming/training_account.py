@@ -6,7 +6,7 @@ import logging
 import time
 from pathlib import Path
 
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 
 log = logging.getLogger(__name__)
 WRITE_EVERY_S = 10.0

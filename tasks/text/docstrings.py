@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dd_lightning.errors import SettingError
-from dd_lightning.tasks.data import Origin
+from dd_lightning.tasks.data.origin import Origin
 
 from .corpus import Document
 

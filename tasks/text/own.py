@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.data.files import File
 from dd_lightning.tasks.data.own import OwnFiles
 from dd_lightning.tasks.data.splits import role_of_folder

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -14,22 +13,16 @@ from typing import Any
 
 import numpy as np
 
-from dd_lightning.compatibility.deprecated import TextPrepare, from_fields, old_member
 from dd_lightning.errors import SettingError
-from dd_lightning.records import Account
-from dd_lightning.tasks.data import (
-    Groups,
-    Manifest,
-    Origin,
-    ReadyShards,
-    build_once,
-    check_settings,
-    read_settings,
-    warn_without_effect,
-    write_manifest,
-)
+from dd_lightning.records.data_account import Account
+from dd_lightning.tasks.data.cache import build_once
 from dd_lightning.tasks.data.encodings import UTF8, check_encoding
+from dd_lightning.tasks.data.groups import Groups
+from dd_lightning.tasks.data.loading import read_settings
+from dd_lightning.tasks.data.origin import Origin
 from dd_lightning.tasks.data.own import REVISION, OwnFiles
+from dd_lightning.tasks.data.ready import ReadyShards, check_settings, warn_without_effect
+from dd_lightning.tasks.data.shards import Manifest, write_manifest
 
 from .corpus import IDS, SOURCES, Document, by_digest, is_validation, unique
 from .docstrings import GROUPS, docs_documents, docs_origin
@@ -90,12 +83,6 @@ class TextData:
         check_vocabulary(self.tokenizer, self.vocabulary)
         if self.ready() is not None:
             warn_without_effect(self, "max_bytes", "num_shards")
-
-    @classmethod
-    @old_member("use `tasks.data.read_settings`")
-    def select(cls, settings: Mapping[str, Any]) -> TextData:
-        """The fields of this class among a datamodule's settings."""
-        return from_fields(cls, settings)
 
     @property
     def splits(self) -> tuple[str, ...]:
@@ -227,6 +214,3 @@ def _check_ids(data: TextData, documents: Sequence[Document]) -> None:
 def read_data(settings: Mapping[str, Any]) -> TextData:
     """Of `task.data`, which is checked. Raises ValueError as the datamodule."""
     return read_settings(TextData, settings)
-
-
-sys.modules[__name__].__class__ = TextPrepare

@@ -9,8 +9,9 @@ from pathlib import Path
 import numpy as np
 
 from dd_lightning.errors import SettingError
-from dd_lightning.tasks.data import Shard, in_shard_order, number_groups, write_shards
+from dd_lightning.tasks.data.groups import in_shard_order, number_groups
 from dd_lightning.tasks.data.progress import ProgressLog
+from dd_lightning.tasks.data.shards import Shard, write_shards
 
 from .corpus import IDS, Document
 from .tokenizer import AnyTokenizer

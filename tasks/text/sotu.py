@@ -7,7 +7,8 @@ import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from dd_lightning.tasks.data import NpmPackage, Origin
+from dd_lightning.tasks.data.npm import NpmPackage
+from dd_lightning.tasks.data.origin import Origin
 
 from .corpus import Document, by_digest
 

@@ -10,7 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dd_lightning.tasks.data import ReadyShards, ShardDataModule, read_shard
+from dd_lightning.tasks.data.datamodule import ShardDataModule
+from dd_lightning.tasks.data.ready import ReadyShards
+from dd_lightning.tasks.data.shards import read_shard
 
 from .pictures import decode
 from .prepare import VisionData, check_padding

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from dd_lightning.errors import SettingError
-from dd_lightning.tasks.data import Origin
+from dd_lightning.tasks.data.origin import Origin
 
 from .extra import require
 from .pictures import Picture, picture

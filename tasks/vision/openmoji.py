@@ -13,7 +13,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.tasks.data import NpmPackage, Origin
+from dd_lightning.tasks.data.npm import NpmPackage
+from dd_lightning.tasks.data.origin import Origin
 
 from .extra import require
 from .pictures import Picture, picture

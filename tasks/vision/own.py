@@ -9,10 +9,10 @@ import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from dd_lightning.records import Account
-from dd_lightning.tasks.data import Origin
+from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.data.files import File
 from dd_lightning.tasks.data.images import ImageFormats, is_tar
+from dd_lightning.tasks.data.origin import Origin
 from dd_lightning.tasks.data.own import OwnFiles
 
 from .pictures import Picture, is_validation, picture

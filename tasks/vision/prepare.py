@@ -14,23 +14,15 @@ from typing import Any
 import numpy as np
 
 from dd_lightning.errors import SettingError
-from dd_lightning.records import Account
-from dd_lightning.tasks.data import (
-    Groups,
-    Manifest,
-    Origin,
-    ReadyShards,
-    build_once,
-    check_settings,
-    in_shard_order,
-    read_manifest,
-    read_settings,
-    warn_without_effect,
-    write_manifest,
-    write_shards,
-)
+from dd_lightning.records.data_account import Account
+from dd_lightning.tasks.data.cache import build_once
+from dd_lightning.tasks.data.groups import Groups, in_shard_order
 from dd_lightning.tasks.data.images import ImageFormats, folder_classes
+from dd_lightning.tasks.data.loading import read_settings
+from dd_lightning.tasks.data.origin import Origin
 from dd_lightning.tasks.data.own import REVISION, OwnFiles
+from dd_lightning.tasks.data.ready import ReadyShards, check_settings, warn_without_effect
+from dd_lightning.tasks.data.shards import Manifest, read_manifest, write_manifest, write_shards
 
 from . import digits, openmoji
 from .extra import require

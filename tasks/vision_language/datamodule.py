@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dd_lightning.records import Account
-from dd_lightning.tasks.data import read_shard
+from dd_lightning.records.data_account import Account
+from dd_lightning.tasks.data.shards import read_shard
 from dd_lightning.tasks.vision import VisionDataModule
 from dd_lightning.tasks.vision.datamodule import normalised, to_pixels
 

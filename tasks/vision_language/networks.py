@@ -12,8 +12,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from dd_lightning.tasks.text.gpt import GPT, GPTConfig
-from dd_lightning.tasks.vision import ViTConfig
 from dd_lightning.tasks.vision.networks import build_network
+from dd_lightning.tasks.vision.settings import ViTConfig
 
 from .settings import ContrastConfig
 

@@ -14,22 +14,15 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.records import Account
-from dd_lightning.tasks.data import (
-    Manifest,
-    Origin,
-    ReadyShards,
-    build_once,
-    check_settings,
-    read_manifest,
-    read_settings,
-    warn_without_effect,
-    write_manifest,
-    write_shards,
-)
+from dd_lightning.records.data_account import Account
+from dd_lightning.tasks.data.cache import build_once
 from dd_lightning.tasks.data.encodings import UTF8, check_encoding
 from dd_lightning.tasks.data.images import ImageFormats
+from dd_lightning.tasks.data.loading import read_settings
+from dd_lightning.tasks.data.origin import Origin
 from dd_lightning.tasks.data.own import REVISION, OwnFiles
+from dd_lightning.tasks.data.ready import ReadyShards, check_settings, warn_without_effect
+from dd_lightning.tasks.data.shards import Manifest, read_manifest, write_manifest, write_shards
 from dd_lightning.tasks.vision.extra import require
 from dd_lightning.tasks.vision.own import own_origin, own_pictures, split_own
 from dd_lightning.tasks.vision.pictures import is_validation

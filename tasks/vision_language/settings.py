@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 from dd_lightning.errors import SettingError
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config
-from dd_lightning.tasks.text import GPTConfig
-from dd_lightning.tasks.vision import ViTConfig
+from dd_lightning.tasks.text.settings import GPTConfig
 from dd_lightning.tasks.vision.extra import require
+from dd_lightning.tasks.vision.settings import ViTConfig
 
 OBJECTIVES = ("contrastive", "caption", "both")
 VIT = {"patch": 8, "width": 64, "depth": 3}  # what is not given; smaller than the networks' own

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from importlib.metadata import version
 
-from dd_lightning.tasks.data import Origin
+from dd_lightning.tasks.data.origin import Origin
 from dd_lightning.tasks.vision import openmoji
 from dd_lightning.tasks.vision.extra import require
 from dd_lightning.tasks.vision.pictures import Picture, picture

@@ -3,17 +3,14 @@
 import pytest
 import torch
 
-from dd_lightning.algorithm import computed, merge_fragment, weighted_average
-from dd_lightning.algorithm.merge import WhitenedAverage
+from dd_lightning.algorithm import weighted_average
+from dd_lightning.algorithm.merge import WhitenedAverage, merge_fragment
 from dd_lightning.algorithm.outer import auto_momentum, build_outer_optimizer, check_outer
-from dd_lightning.protocol import (
-    Contribution,
-    ContributionHeader,
-    Merge,
-    SyncerConfig,
-    TensorInfo,
-    build_layout,
-)
+from dd_lightning.algorithm.sums import computed
+from dd_lightning.protocol.actions import Merge
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.layout import build_layout
+from dd_lightning.protocol.messages import Contribution, ContributionHeader, TensorInfo
 from dd_lightning.syncer.module import Merger, Theta
 
 pytestmark = pytest.mark.unit

@@ -4,9 +4,10 @@ import numpy as np
 import pytest
 import torch
 
-from dd_lightning.algorithm import PIECE, few_bits, pieces
+from dd_lightning.algorithm import few_bits
 from dd_lightning.algorithm.codecs import Int1Codec, Int2Codec
 from dd_lightning.algorithm.keyframes import KeyframeCodec, row_distances
+from dd_lightning.algorithm.sums import PIECE, pieces
 
 pytestmark = pytest.mark.unit
 SIZES = [1, 3, 255, 256, 257, 1000, PIECE + 77]

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from dd_lightning.algorithm import MERGE_RULES, RadialDirectional, resolve
+from dd_lightning.algorithm.checks import MERGE_RULES, resolve
+from dd_lightning.algorithm.merge import RadialDirectional
 
 pytestmark = pytest.mark.unit
 RULE = resolve("merge", "isotropic", MERGE_RULES)

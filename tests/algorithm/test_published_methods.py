@@ -13,8 +13,8 @@ from torch.utils.data import DataLoader
 
 from dd_lightning.algorithm import muon
 from dd_lightning.algorithm.top_k import TopKCodec
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.memory_syncer import memory_syncers
 from tests.scripted_core import ScriptedCore
 from tests.simulated_runs import settings_of

@@ -1,13 +1,25 @@
 """A subclass of a built-in rule, codec, fragmenter or outer optimizer gets what it overrides."""
 
+import pkgutil
+
 import pytest
 import torch
 
-from dd_lightning.algorithm import MERGE_RULES, computed, merge_fragment, weighted_average
-from dd_lightning.algorithm.merge import Adaptive, PiecewiseRule, Whitened, WhitenedAverage
+from dd_lightning.algorithm import weighted_average
+from dd_lightning.algorithm.checks import MERGE_RULES
+from dd_lightning.algorithm.merge import (
+    Adaptive,
+    PiecewiseRule,
+    Whitened,
+    WhitenedAverage,
+    merge_fragment,
+)
+from dd_lightning.algorithm.sums import computed
 
 pytestmark = pytest.mark.unit
-RULES = sorted({path.load() for path in MERGE_RULES.values()}, key=lambda rule: rule.__name__)
+RULES = sorted(
+    {pkgutil.resolve_name(path) for path in MERGE_RULES.values()}, key=lambda rule: rule.__name__
+)
 WEIGHTS = [1.0, 2.0, 3.0]
 SHAPES = {"bias": (4,), "embedding": (32, 16), "weight": (24, 16)}
 EMBEDDINGS = frozenset({"embedding"})

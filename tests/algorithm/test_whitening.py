@@ -5,8 +5,16 @@ from __future__ import annotations
 import pytest
 import torch
 
-from dd_lightning.algorithm import Int4Codec, RadialDirectional, computed, merge_fragment, whitening
-from dd_lightning.algorithm.merge import Adaptive, RadialDirectionalRows, Whitened
+from dd_lightning.algorithm import whitening
+from dd_lightning.algorithm.codecs import Int4Codec
+from dd_lightning.algorithm.merge import (
+    Adaptive,
+    RadialDirectional,
+    RadialDirectionalRows,
+    Whitened,
+    merge_fragment,
+)
+from dd_lightning.algorithm.sums import computed
 
 pytestmark = pytest.mark.unit
 

@@ -8,7 +8,7 @@ import re
 import pytest
 import torch
 
-from dd_lightning.records import TAPE
+from dd_lightning.records.tape import TAPE
 from dd_lightning.theta import load_parameters, parameters_sha256
 from tests.support import stored_run
 from tests.support.stored_run import RESUME, USERS_FILES, last_json, slow_if_drawing

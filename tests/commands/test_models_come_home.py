@@ -16,7 +16,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.hub_models import pretrained_files
 from dd_lightning.learner import CannotTakePart, Options
 from dd_lightning.learner.exchange.meaning import meaning_of
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from tests.socket_run import run_over_sockets
 from tests.support.loops import ADDRESS
 

@@ -14,7 +14,8 @@ import pytest
 
 from dd_lightning.cli import main
 from dd_lightning.commands import rehearsal, rehearsal_nodes
-from dd_lightning.transport import free_pair, new_keys
+from dd_lightning.transport.addresses import free_pair
+from dd_lightning.transport.keys import new_keys
 from tests.syncer_process import SETTINGS, Syncer
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]

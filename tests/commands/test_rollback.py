@@ -13,11 +13,11 @@ import torch
 
 from dd_lightning.cli import main
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import newest_checkpoint
+from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.syncer.history import read_core, read_history
 from dd_lightning.syncer.parts import common_files
 from dd_lightning.theta import put_together, read_checkpoint
-from dd_lightning.transport import each_syncer
+from dd_lightning.transport.addresses import each_syncer
 from tests.support.loops import LOOPS, Net, Rows
 from tests.syncer_process import END_S, Syncer, until
 from tests.trainers import run_threads

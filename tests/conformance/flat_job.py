@@ -20,8 +20,10 @@ from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.distributed.tensor import Shard, distribute_tensor
 
-from dd_lightning.learner import Group, GroupValues, ModelValues, clip_by_norm
-from dd_lightning.protocol import as_cut
+from dd_lightning.learner.group import Group
+from dd_lightning.learner.inner import clip_by_norm
+from dd_lightning.learner.values import GroupValues, ModelValues
+from dd_lightning.protocol.layout import as_cut
 from tests.conformance.live_bytes import LiveBytes
 
 RANKS = 2

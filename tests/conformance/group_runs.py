@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from tests.conformance import spawned
 from tests.conformance.feature import Run
 from tests.conformance.live_syncer import LiveSyncer

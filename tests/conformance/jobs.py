@@ -9,9 +9,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from dd_lightning.lab.launch import scrubbed_environment
-from dd_lightning.protocol import SyncerConfig
-from dd_lightning.transport import free_pair
+from dd_lightning.lab.launch.processes import scrubbed_environment
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.transport.addresses import free_pair
 from tests.conformance.learner_job import DIED, main
 from tests.forked import Forked
 from tests.socket_run import run_over_sockets

@@ -23,8 +23,9 @@ from torch.distributed.fsdp import FullOptimStateDictConfig, FullStateDictConfig
 from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
 from torch.utils.data import DataLoader, TensorDataset
 
-from dd_lightning.algorithm import canonical_name
-from dd_lightning.learner import DecoupledDiLoCoStrategy, rng_states
+from dd_lightning.algorithm.fragments import canonical_name
+from dd_lightning.learner.checkpoints import rng_states
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from tests.conformance.live_bytes import LiveBytes
 from tests.trainers import QUIET, Regression
 

@@ -12,9 +12,9 @@ import lightning.pytorch as pl
 import torch
 from torch.utils.data import DataLoader
 
-from dd_lightning.algorithm import canonical_name
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.algorithm.fragments import canonical_name
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.conformance import spawned
 from tests.conformance.feature import samples
 from tests.conformance.group_runs import SHARDING

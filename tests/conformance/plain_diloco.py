@@ -14,7 +14,8 @@ import lightning.pytorch as pl
 import torch
 from torch import Tensor
 
-from dd_lightning.algorithm import balanced_fragments, canonical_name
+from dd_lightning.algorithm import balanced_fragments
+from dd_lightning.algorithm.fragments import canonical_name
 from tests.conformance.sharding import in_full, put, whole
 from tests.trainers import WAIT_S
 

@@ -7,9 +7,9 @@ import threading
 import lightning.pytorch as pl
 import torch
 
-from dd_lightning.algorithm import canonical_name
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.algorithm.fragments import canonical_name
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.conformance.feature import End, Run
 from tests.conformance.plain_diloco import OUTER, Meeting, PlainDiLoCo
 from tests.conformance.sharding import in_full, whole

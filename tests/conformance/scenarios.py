@@ -14,7 +14,7 @@ from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from omegaconf import OmegaConf
 
-from dd_lightning.learner import DecoupledDiLoCoMonitor
+from dd_lightning.learner.monitor import DecoupledDiLoCoMonitor
 from tests.conformance.feature import samples
 from tests.conformance.live_syncer import LiveSyncer
 from tests.conformance.observing import checkpoint, exponential

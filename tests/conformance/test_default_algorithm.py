@@ -12,9 +12,9 @@ import threading
 import pytest
 import torch
 
-from dd_lightning.lab.launch import StepFloor
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.lab.launch.callbacks import StepFloor
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.conformance import group_runs
 from tests.conformance.cells import FEATURES, INNER, cells
 from tests.conformance.feature import BATCH, Run

@@ -12,10 +12,12 @@ import time
 
 import pytest
 
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import SyncerRun, SyncerSettings
-from dd_lightning.transport import OperatorChannel, lookup
+from dd_lightning.syncer.run import SyncerRun
+from dd_lightning.syncer.settings import SyncerSettings
+from dd_lightning.transport.learner_channel import OperatorChannel
+from dd_lightning.transport.rendezvous import lookup
 from tests.conformance.jobs import JOB, JOB_S, said
 from tests.conformance.jobs import learner as starts
 from tests.trainers import WAIT_S

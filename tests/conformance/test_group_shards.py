@@ -19,22 +19,14 @@ from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.multiprocessing import start_processes
 
 from dd_lightning import muon
-from dd_lightning.learner import (
-    BackgroundCopy,
-    Group,
-    GroupInnerState,
-    InnerState,
-    ShardFiles,
-    SplitCheckpoint,
-    StateCopies,
-    has_every_part,
-    load_in_one,
-    put_together,
-    raw_bytes,
-)
 from dd_lightning.learner import shards as flat_shards
-from dd_lightning.protocol import TransferError
-from dd_lightning.transport import free_pair
+from dd_lightning.learner.checkpoints import has_every_part, load_in_one
+from dd_lightning.learner.cuts import ShardFiles, SplitCheckpoint, put_together
+from dd_lightning.learner.group import Group
+from dd_lightning.learner.inner_state import GroupInnerState, InnerState, raw_bytes
+from dd_lightning.learner.transfers import BackgroundCopy, StateCopies
+from dd_lightning.protocol.donations import TransferError
+from dd_lightning.transport.addresses import free_pair
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.timeout(180)]
 WAIT = timedelta(seconds=60)

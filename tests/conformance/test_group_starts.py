@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from dd_lightning.lab.launch import scrubbed_environment
-from dd_lightning.transport import free_pair
+from dd_lightning.lab.launch.processes import scrubbed_environment
+from dd_lightning.transport.addresses import free_pair
 from tests.conformance.jobs import JOB, JOB_S, ROOT, run, said, start_by_lightning
 
 pytestmark = [

@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from dd_lightning.protocol import RoomUpTo, room
+from dd_lightning.protocol import room
+from dd_lightning.protocol.messages import RoomUpTo
 from tests.conformance.jobs import run, said
 
 pytestmark = [

@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.gpu import emulator
 
 IS_REAL = os.environ.get("TEST_GPUS") == "real"

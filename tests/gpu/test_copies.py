@@ -9,9 +9,13 @@ import pytest
 import torch
 from torch import nn
 
-from dd_lightning.learner import ModelValues, StepCounter, TokenCounter, transfers
+from dd_lightning.learner import transfers
+from dd_lightning.learner.counting import StepCounter, TokenCounter
 from dd_lightning.learner.transfers import MOST_STAGED, Accelerator, BackgroundCopy
-from dd_lightning.protocol import AlgorithmConfig, Fragment, LearnerCore, Payload, Pull
+from dd_lightning.learner.values import ModelValues
+from dd_lightning.protocol.config import AlgorithmConfig
+from dd_lightning.protocol.learner_core import LearnerCore
+from dd_lightning.protocol.messages import Fragment, Payload, Pull
 from tests.gpu.devices import IS_REAL, contexts, events_are_prompt, no_waits, on_gpu
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 from dd_lightning.learner.hooks import LearnerHooks
 from dd_lightning.learner.inner_state import InnerState, raw_bytes
-from dd_lightning.protocol import Cuts
+from dd_lightning.protocol.cuts import Cuts
 from tests.gpu.devices import IS_REAL, contexts, no_waits, on_gpu
 from tests.gpu.learners import Net, fit, syncer
 

@@ -9,10 +9,10 @@ from torch import nn
 
 from dd_lightning.algorithm import muon
 from dd_lightning.errors import SettingError
-from dd_lightning.learner import ModelValues
 from dd_lightning.learner.process import machine
 from dd_lightning.learner.process.machine import gpu_memory_of
 from dd_lightning.learner.transfers import MOST_BRIEF, MOST_LEAVING, MOST_STAGED, Accelerator
+from dd_lightning.learner.values import ModelValues
 from dd_lightning.protocol.defaults.automatic import MOST_LOAD
 from tests.gpu.devices import events_are_prompt, no_waits, on_gpu
 from tests.gpu.learners import Net, fit, syncer

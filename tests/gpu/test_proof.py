@@ -16,7 +16,8 @@ import torch.distributed as dist
 from dd_lightning.cli import main
 from dd_lightning.commands.doctor import TRAINED_CASES
 from dd_lightning.commands.proof.training import Worker
-from dd_lightning.learner import ModelValues, transfers
+from dd_lightning.learner import transfers
+from dd_lightning.learner.values import ModelValues
 from tests.gpu.devices import IS_REAL
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1800)]

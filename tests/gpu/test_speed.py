@@ -10,8 +10,10 @@ import pytest
 import torch
 from torch import nn
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy, ModelValues
-from dd_lightning.records import TAPE, read_tape
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.learner.values import ModelValues
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import TAPE
 from tests.gpu.devices import IS_REAL, on_gpu
 from tests.syncer_process import Syncer
 from tests.trainers import QUIET

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.lightnings import PACKAGES, stand_in
 from dd_lightning.records import read_tape
 from tests.syncer_process import END_S, RUN_S, SETTINGS, Syncer

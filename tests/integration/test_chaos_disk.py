@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from dd_lightning.lab.chaos import SmallDisk, may_mount, pause, resume
+from dd_lightning.lab.chaos.injector import SmallDisk
+from dd_lightning.lab.chaos.orders import pause, resume
+from dd_lightning.lab.chaos.plan import may_mount
 
 pytestmark = pytest.mark.integration
 needs_root = pytest.mark.skipif(not may_mount(), reason="mounts a tmpfs: Linux and root")

@@ -15,11 +15,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dd_lightning.lab.report import aim_overview
-from dd_lightning.lab.report.aim_view import shown_of
-from dd_lightning.records import check_loggers, close_logs
-from dd_lightning.records.loggers import follow_tape
-from dd_lightning.transport import free_pair
+from dd_lightning.lab.report.aim_view import aim_overview, shown_of
+from dd_lightning.records.loggers import check_loggers, close_logs, follow_tape
+from dd_lightning.transport.addresses import free_pair
 from tests.fleet_tapes import fleet_tape
 from tests.records.test_running_summary import append
 

@@ -12,8 +12,9 @@ import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader, IterableDataset
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import ENDED, LearnerLink, SyncerConfig
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.learner_link import ENDED, LearnerLink
 from tests.trainers import QUIET, WAIT_S, Regression, run_threads
 
 pytestmark = [

@@ -6,9 +6,10 @@ import pytest
 import torch
 
 from dd_lightning.records import read_tape
-from dd_lightning.tasks.data import fetch, read_manifest
-from dd_lightning.tasks.vision import VisionData
-from dd_lightning.tasks.vision_language import VisionLanguageData
+from dd_lightning.tasks.data import fetch
+from dd_lightning.tasks.data.shards import read_manifest
+from dd_lightning.tasks.vision.prepare import VisionData
+from dd_lightning.tasks.vision_language.prepare import VisionLanguageData
 from tests.named_pictures import NAMES, write_named
 from tests.shard_stores import LIKE, prepared_text, served, take, text_at
 from tests.simulated_runs import QUICK, simulate

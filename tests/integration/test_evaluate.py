@@ -8,9 +8,9 @@ import pytest
 
 from dd_lightning.cli import main as dd_lightning
 from dd_lightning.lab.commands.evaluate import main as evaluate_main
-from dd_lightning.lab.launch import check_task
-from dd_lightning.lab.simulate import DataParallelRun
-from dd_lightning.syncer import newest_checkpoint
+from dd_lightning.lab.launch.task import check_task
+from dd_lightning.lab.simulate.data_parallel import DataParallelRun
+from dd_lightning.syncer.folder import newest_checkpoint
 from tests.simulated_runs import TINY, Silent, settings_of, simulate
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

@@ -10,7 +10,8 @@ from pydoc_data.topics import topics
 import pytest
 import torch
 
-from dd_lightning.records import TAPE, read_tape
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import TAPE
 from tests.forked import Forked
 from tests.pages import DOCS, EXAMPLES, PAGES, arguments_of
 from tests.syncer_process import END_S, RUN_S, Syncer

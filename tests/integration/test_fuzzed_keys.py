@@ -13,23 +13,21 @@ import threading
 import pytest
 import zmq
 
-from dd_lightning.commands import Asker
-from dd_lightning.protocol import encode, seal
-from dd_lightning.transport import (
-    FAILED,
+from dd_lightning.commands.status import Asker
+from dd_lightning.protocol.messages import encode, seal
+from dd_lightning.transport.frames import FAILED, Monitor, identity_of
+from dd_lightning.transport.keys import (
     LEARNER,
-    MOST_ODD,
     OPERATOR,
     SYNCER_FILE,
     DialKeys,
-    Monitor,
-    identity_of,
     key_file,
     load_dial_keys,
-    lookup,
     new_keys,
     secure_dialer,
 )
+from dd_lightning.transport.rendezvous import lookup
+from dd_lightning.transport.syncer_channel import MOST_ODD
 from tests import fuzzing
 from tests.diloco_reference import reference
 from tests.pacing import Gate, Paced, train

@@ -16,10 +16,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dd_lightning.commands import Asker
-from dd_lightning.protocol import Join, encode, seal
+from dd_lightning.commands.status import Asker
+from dd_lightning.protocol.messages import Join, encode, seal
 from dd_lightning.records import read_tape
-from dd_lightning.transport import MAX_HEADER_BYTES, MOST_ODD, identity_of, lookup, parse_address
+from dd_lightning.transport.addresses import parse_address
+from dd_lightning.transport.frames import MAX_HEADER_BYTES, identity_of
+from dd_lightning.transport.rendezvous import lookup
+from dd_lightning.transport.syncer_channel import MOST_ODD
 from tests import fuzzing
 from tests.diloco_reference import reference
 from tests.pacing import Gate, Paced, train

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from dd_lightning.algorithm import join_rows
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.algorithm.fragments import join_rows
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.trainers import QUIET, StartTogether, loader, run_threads, threading
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

@@ -12,16 +12,11 @@ import pytest
 import torch
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
-from dd_lightning.lab.launch import (
-    Checkpoints,
-    DataSlot,
-    StepLog,
-    number_of,
-    read_steps,
-    wanted_slot,
-)
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.lab.launch.callbacks import StepLog
+from dd_lightning.lab.launch.learner import Checkpoints, DataSlot, number_of, wanted_slot
+from dd_lightning.lab.launch.simulated import read_steps
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.trainers import QUIET, WAIT_S, Regression, loader, run_threads
 
 pytestmark = [

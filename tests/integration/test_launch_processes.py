@@ -9,7 +9,7 @@ import time
 import psutil
 import pytest
 
-from dd_lightning.lab.launch import SCRUBBED, Child, end_all, scrubbed_environment
+from dd_lightning.lab.launch.processes import SCRUBBED, Child, end_all, scrubbed_environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 TIMEOUT_S = 60.0

@@ -101,7 +101,7 @@ def assert_time_for_faults(folder):
 @pytest.mark.patient
 def test_export_and_report_read_the_run_folder(smoke, tmp_path):
     from dd_lightning.cli import main
-    from dd_lightning.syncer import newest_checkpoint
+    from dd_lightning.syncer.folder import newest_checkpoint
 
     folder, _ = smoke
     out = tmp_path / "model.ckpt"
@@ -115,8 +115,8 @@ def test_export_and_report_read_the_run_folder(smoke, tmp_path):
 @pytest.mark.patient
 def test_the_exported_model_evaluates_to_the_loss_of_the_summary(smoke, tmp_path):
     from dd_lightning.cli import main
-    from dd_lightning.lab.launch import build_data
-    from dd_lightning.syncer import newest_checkpoint
+    from dd_lightning.lab.launch.task import build_data
+    from dd_lightning.syncer.folder import newest_checkpoint
     from dd_lightning.tasks.text import GPTModule
 
     folder, _ = smoke

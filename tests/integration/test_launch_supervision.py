@@ -17,8 +17,10 @@ from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
 from dd_lightning.errors import REPLACED
-from dd_lightning.lab.launch import Child, check_settings, run_locally, scrubbed_environment
-from dd_lightning.records import TapeWriter
+from dd_lightning.lab.launch.processes import Child, scrubbed_environment
+from dd_lightning.lab.launch.run import run_locally
+from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.records.tape import TapeWriter
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 END_TIMEOUT_S = 90

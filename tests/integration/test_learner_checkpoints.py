@@ -15,8 +15,8 @@ from omegaconf import OmegaConf
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.trainers import QUIET, WAIT_S, Regression, assert_equal, loader, run_threads, values
 
 pytestmark = [

@@ -7,7 +7,7 @@ import yaml
 from study_bias import measure_moves, merges_on, share_of
 
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import list_checkpoints
+from dd_lightning.syncer.folder import list_checkpoints
 from tests.simulated_runs import simulate
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual, pytest.mark.slow]

@@ -16,8 +16,10 @@ from typing import Any
 import pytest
 
 from dd_lightning.commands import checkpoint, status, stop
-from dd_lightning.protocol import Query, encode, seal
-from dd_lightning.transport import CONTROL, Declined, LearnerChannel, OperatorChannel, lookup
+from dd_lightning.protocol.messages import Query, encode, seal
+from dd_lightning.transport.frames import CONTROL
+from dd_lightning.transport.learner_channel import Declined, LearnerChannel, OperatorChannel
+from dd_lightning.transport.rendezvous import lookup
 from tests.syncer_learner import ScriptedLearner
 from tests.syncer_process import END_S, RUN_S, SETTINGS, Syncer, until
 

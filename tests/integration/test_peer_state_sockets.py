@@ -8,9 +8,10 @@ import lightning.pytorch as pl
 import pytest
 import torch
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import Assembly, StateLink, SyncerConfig
-from dd_lightning.transport import Disconnected
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.donations import Assembly, StateLink
+from dd_lightning.transport.frames import Disconnected
 from tests.socket_run import run_over_sockets
 from tests.trainers import QUIET, WAIT_S, Regression, loader
 

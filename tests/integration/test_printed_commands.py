@@ -18,9 +18,9 @@ from omegaconf import OmegaConf
 
 from dd_lightning.cli import COMMANDS, main
 from dd_lightning.lab.commands.launch import allow_engine_options
-from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.launch.configuration.site_settings import with_sites
-from dd_lightning.syncer import parse
+from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.syncer.settings import parse
 from tests.pages import PAGES, README, ROOT, commands, fenced
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual, pytest.mark.timeout(300)]

@@ -14,15 +14,11 @@ import pytest
 
 from dd_lightning.commands import status, stop
 from dd_lightning.errors import SettingError
-from dd_lightning.transport import (
-    LearnerChannel,
-    StoreServer,
-    SyncerChannel,
-    locate,
-    lookup,
-    rendezvous_values,
-)
+from dd_lightning.transport.addresses import locate
 from dd_lightning.transport.keys import load_dial_keys, make_user_key, user_syncer_keys
+from dd_lightning.transport.learner_channel import LearnerChannel
+from dd_lightning.transport.rendezvous import StoreServer, lookup, rendezvous_values
+from dd_lightning.transport.syncer_channel import SyncerChannel
 from tests.forked import Forked
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.timeout(900)]

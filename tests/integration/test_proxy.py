@@ -14,8 +14,9 @@ import pytest
 from msgspec.structs import replace
 from validate_wan import expected_request_s
 
-from dd_lightning.lab.network import ShapingProxy, WanProfile
-from dd_lightning.transport import free_pair
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.lab.network.proxy import ShapingProxy
+from dd_lightning.transport.addresses import free_pair
 from tests import virtual_links
 from tests.simulated_requests import simulated_times
 from tests.support.idle_clock import now, run

@@ -11,8 +11,9 @@ import time
 import pytest
 from validate_wan import AckServer, request_times
 
-from dd_lightning.lab.network import ShapingProxy, WanProfile
-from dd_lightning.transport import free_pair
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.lab.network.proxy import ShapingProxy
+from dd_lightning.transport.addresses import free_pair
 
 pytestmark = pytest.mark.integration
 WAIT_S = 60.0

@@ -12,7 +12,7 @@ import torch
 
 from dd_lightning.cli import main as dd_lightning
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import newest_checkpoint
+from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.theta import load_parameters
 from tests.pages import DOCS, EXAMPLES, README, ROOT, arguments_of, fenced
 

@@ -12,7 +12,7 @@ import subprocess
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.forked import Forked
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]

@@ -7,8 +7,10 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.protocol import Finish, Goodbye, Join, Progress, Refused, SyncerConfig
-from dd_lightning.transport import LearnerChannel, lookup
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import Finish, Goodbye, Join, Progress, Refused
+from dd_lightning.transport.learner_channel import LearnerChannel
+from dd_lightning.transport.rendezvous import lookup
 from tests.socket_run import run_over_sockets
 from tests.syncer_learner import ScriptedLearner
 from tests.trainers import WAIT_S

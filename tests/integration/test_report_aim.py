@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 from PIL import Image
 
-from dd_lightning.records import check_loggers, close_logs, read_tape
-from dd_lightning.records.loggers import follow_tape
+from dd_lightning.records import read_tape
+from dd_lightning.records.loggers import check_loggers, close_logs, follow_tape
 from tests.fleet_tapes import fleet_tape
 from tests.records.test_running_summary import append
 from tests.simulated_runs import TINY, simulate
@@ -29,7 +29,8 @@ END_S = 60.0  # to write what is queued, on a machine that does much else
 WRITE = """
 import sys, time
 from pathlib import Path
-from dd_lightning.records import close_logs, points
+from dd_lightning.records.loggers import close_logs
+from dd_lightning.records import points
 from dd_lightning.records.loggers import follow_tape
 from tests.fleet_tapes import fleet_tape
 from tests.records.test_running_summary import append

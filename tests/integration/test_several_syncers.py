@@ -18,14 +18,19 @@ from lightning.pytorch.callbacks import LambdaCallback
 from dd_lightning.commands import checkpoint, export, status, stop
 from dd_lightning.commands.status import Asker
 from dd_lightning.errors import ExitCode
-from dd_lightning.learner import CannotTakePart, DecoupledDiLoCoStrategy
-from dd_lightning.protocol import Join, SyncerConfig
+from dd_lightning.learner import CannotTakePart
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import Join
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import list_checkpoints, newest_checkpoint, parse
+from dd_lightning.syncer.folder import list_checkpoints, newest_checkpoint
 from dd_lightning.syncer.parts import with_parts
+from dd_lightning.syncer.settings import parse
 from dd_lightning.syncer.shards.first import HOLD_S
 from dd_lightning.theta import load_parameters, parameters_sha256
-from dd_lightning.transport import LearnerChannel, free_pair, lookup, parse_address
+from dd_lightning.transport.addresses import free_pair, parse_address
+from dd_lightning.transport.learner_channel import LearnerChannel
+from dd_lightning.transport.rendezvous import lookup
 from tests.conformance.jobs import JOB, SYNCHRONOUS, learner
 from tests.crash_checks import check_run, processed
 from tests.crash_roles import TOKENS, Learner, Syncer

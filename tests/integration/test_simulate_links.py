@@ -6,10 +6,12 @@ from statistics import median
 
 import pytest
 
-from dd_lightning.lab.network import LinkModel, WanProfile, chunk_bytes
-from dd_lightning.lab.simulate import ShapedFlow, VirtualNetwork
+from dd_lightning.lab.network.flows import chunk_bytes
+from dd_lightning.lab.network.link import LinkModel
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.lab.simulate.network import ShapedFlow, VirtualNetwork
 from dd_lightning.records import read_tape
-from dd_lightning.transport import DATA
+from dd_lightning.transport.frames import DATA
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 BOUND_S = 2.0  # beyond a round trip, as in tests/integration/test_outage.py

@@ -6,10 +6,10 @@ import itertools
 
 import pytest
 
-from dd_lightning.lab.simulate import VirtualDisk
+from dd_lightning.lab.simulate.processes import VirtualDisk
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import SyncerServer
 from dd_lightning.syncer.checkpoints import FREE_BYTES
+from dd_lightning.syncer.server import SyncerServer
 from tests.simulated_runs import Silent, prepare, settings_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

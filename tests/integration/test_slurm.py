@@ -10,7 +10,9 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch import NoAnswer, RunProcesses, Settings, Slurm, check_settings
+from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses
+from dd_lightning.lab.launch.settings import Settings, check_settings
+from dd_lightning.lab.launch.slurm import Slurm
 from tests.slurm_cluster import PREEMPTING, SlurmCluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]

@@ -8,8 +8,9 @@ import lightning.pytorch as pl
 import pytest
 import torch
 
-from dd_lightning.learner import BackgroundCopy, DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.learner.transfers import BackgroundCopy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.trainers import QUIET, Regression, loader
 
 pytestmark = [

@@ -15,9 +15,9 @@ import torch
 from lightning.pytorch.plugins.precision import MixedPrecision
 from torch import nn
 
-from dd_lightning.lab.chaos import poison
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.lab.chaos.poisoning import poison
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.syncer_process import until
 from tests.trainers import QUIET, WAIT_S, Regression, loader, run_threads
 

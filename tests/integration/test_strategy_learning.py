@@ -11,8 +11,8 @@ import torch
 from lightning.pytorch.plugins.precision import MixedPrecision
 from torch import nn
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.syncer_process import until
 from tests.trainers import (
     QUIET,

@@ -10,9 +10,10 @@ import pytest
 import torch
 from lightning.pytorch.strategies import StrategyRegistry
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import ContributionHeader, SyncerConfig
-from dd_lightning.syncer import newest_checkpoint
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import ContributionHeader
+from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.theta import read_checkpoint
 from dd_lightning.transport.pieces import KeptPayloads, Payloads, WrongPieces
 from tests.diloco_reference import RECURRENCE, MergeAlone, Ramp, reference

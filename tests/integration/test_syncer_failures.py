@@ -11,10 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from dd_lightning.protocol import Join
+from dd_lightning.protocol.messages import Join
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import SyncerRun, parse
-from dd_lightning.transport import Arrival, Disconnected, LearnerChannel, lookup
+from dd_lightning.syncer.run import SyncerRun
+from dd_lightning.syncer.settings import parse
+from dd_lightning.transport.frames import Arrival, Disconnected
+from dd_lightning.transport.learner_channel import LearnerChannel
+from dd_lightning.transport.rendezvous import lookup
 from tests.syncer_learner import TENSORS, ScriptedLearner
 from tests.transport_samples import count, until
 

@@ -11,9 +11,13 @@ from pathlib import Path
 import pytest
 
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import MOVED_CODE, command, newest_checkpoint
+from dd_lightning.syncer import command
+from dd_lightning.syncer.command import MOVED_CODE
+from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.theta import parameters_sha256, read_checkpoint
-from dd_lightning.transport import LearnerChannel, free_pair, lookup
+from dd_lightning.transport.addresses import free_pair
+from dd_lightning.transport.learner_channel import LearnerChannel
+from dd_lightning.transport.rendezvous import lookup
 from tests.forked import Forked
 from tests.syncer_learner import ScriptedLearner
 from tests.syncer_process import END_S, RUN_S, SETTINGS, Syncer, until

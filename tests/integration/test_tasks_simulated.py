@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from dd_lightning.lab.report import StudyRun, learner_accuracy
+from dd_lightning.lab.report.measures import StudyRun, learner_accuracy
 from tests.named_pictures import write_named
 from tests.pictures import write_pictures
 from tests.simulated_runs import QUICK, simulate

@@ -14,22 +14,13 @@ from unittest import mock
 
 import pytest
 
-from dd_lightning.protocol import FinishNow
-from dd_lightning.transport import (
-    PIECES,
-    SEND_QUEUE,
-    SILENCE_S,
-    Arrival,
-    ChannelError,
-    Disconnected,
-    KeptPayloads,
-    LearnerChannel,
-    Rendezvous,
-    SyncerChannel,
-    pieces,
-    shut_down,
-)
-from dd_lightning.transport.learner_channel import LOOK_S
+from dd_lightning.protocol.messages import FinishNow
+from dd_lightning.transport import pieces
+from dd_lightning.transport.frames import PIECES, SILENCE_S, Arrival, Disconnected
+from dd_lightning.transport.learner_channel import LOOK_S, ChannelError, LearnerChannel
+from dd_lightning.transport.pieces import KeptPayloads
+from dd_lightning.transport.rendezvous import Rendezvous
+from dd_lightning.transport.syncer_channel import SEND_QUEUE, SyncerChannel, shut_down
 from tests.transport_samples import (
     BOUND_S,
     MOST_BYTES,

@@ -8,17 +8,11 @@ import socket
 
 import pytest
 
-from dd_lightning.protocol import seal
-from dd_lightning.transport import (
-    MOST_ODD,
-    MOST_UNREAD_BYTES,
-    Arrival,
-    Disconnected,
-    Malformed,
-    identity_of,
-    tcp_info,
-)
+from dd_lightning.protocol.messages import seal
 from dd_lightning.transport import syncer_channel as strangers
+from dd_lightning.transport.frames import Arrival, Disconnected, Malformed, identity_of
+from dd_lightning.transport.syncer_channel import MOST_ODD, MOST_UNREAD_BYTES
+from dd_lightning.transport.tcp import tcp_info
 from tests.fuzzing import MORE, dial, frame, say, wire
 from tests.transport_samples import connected, count, goodbye, until
 

@@ -10,27 +10,27 @@ import time
 
 import pytest
 
-from dd_lightning.protocol import Answer
-from dd_lightning.transport import (
+from dd_lightning.protocol.messages import Answer
+from dd_lightning.transport import frames
+from dd_lightning.transport.frames import Arrival, Disconnected, Malformed
+from dd_lightning.transport.keys import (
     LEARNER,
     OPERATOR,
     SYNCER_FILE,
-    Arrival,
-    ChannelError,
-    Disconnected,
-    KeyRefused,
-    LearnerChannel,
-    Malformed,
-    OperatorChannel,
-    Rendezvous,
-    SyncerChannel,
     add_keys,
-    frames,
     key_file,
     load_dial_keys,
     load_syncer_keys,
     new_keys,
 )
+from dd_lightning.transport.learner_channel import (
+    ChannelError,
+    KeyRefused,
+    LearnerChannel,
+    OperatorChannel,
+)
+from dd_lightning.transport.rendezvous import Rendezvous
+from dd_lightning.transport.syncer_channel import SyncerChannel
 from tests.transport_samples import (
     BOUND_S,
     MOST_BYTES,

@@ -11,18 +11,17 @@ from datetime import timedelta
 
 import pytest
 
-from dd_lightning.transport import (
+from dd_lightning.transport import rendezvous as store_server
+from dd_lightning.transport.addresses import free_pair, parse_address
+from dd_lightning.transport.rendezvous import (
     ProtocolMismatch,
     Rendezvous,
     RendezvousError,
     RendezvousTimeout,
     StoreServer,
-    free_pair,
     lookup,
-    parse_address,
     rendezvous_values,
 )
-from dd_lightning.transport import rendezvous as store_server
 from tests.transport_samples import free_port, open_descriptors, silent_port
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]

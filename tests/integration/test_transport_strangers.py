@@ -9,8 +9,8 @@ import zlib
 import pytest
 import zmq
 
-from dd_lightning.protocol import Join, TensorInfo, encode, seal
-from dd_lightning.transport import (
+from dd_lightning.protocol.messages import Join, TensorInfo, encode, seal
+from dd_lightning.transport.frames import (
     MAX_HEADER_BYTES,
     Arrival,
     Disconnected,

@@ -9,9 +9,9 @@ import lightning.pytorch as pl
 import pytest
 import torch
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
-from dd_lightning.syncer import newest_checkpoint
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.theta import read_checkpoint
 from tests.cut_runs import AtStep, Run, cut_and_throw_away
 from tests.socket_run import run_over_sockets

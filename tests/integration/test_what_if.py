@@ -8,7 +8,8 @@ import warnings
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.lab.simulate import MergeStep, Script, with_quorum
+from dd_lightning.lab.simulate.replay_script import MergeStep, Script
+from dd_lightning.lab.simulate.what_if import with_quorum
 from dd_lightning.records import read_tape
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

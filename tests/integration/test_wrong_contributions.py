@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from dd_lightning.learner import ModelValues
-from dd_lightning.protocol import (
+from dd_lightning.learner.values import ModelValues
+from dd_lightning.protocol.messages import (
     ContributionHeader,
     Goodbye,
     Join,
@@ -23,7 +23,8 @@ from dd_lightning.protocol import (
     checksum,
 )
 from dd_lightning.records import read_tape
-from dd_lightning.transport import LearnerChannel, lookup
+from dd_lightning.transport.learner_channel import LearnerChannel
+from dd_lightning.transport.rendezvous import lookup
 from tests.diloco_reference import reference
 from tests.pacing import Gate, Paced, train
 from tests.syncer_jobs import encode

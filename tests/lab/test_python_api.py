@@ -11,7 +11,7 @@ from hydra.core.hydra_config import HydraConfig
 from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.api import RunFailed, compose, launch, load_results, simulate
-from dd_lightning.records import read_events
+from dd_lightning.records.tape import read_events
 from tests.lab.report.test_fair_studies import add_run, read
 from tests.pages import DOCS, fenced
 from tests.support.manual_files import write_manual_files

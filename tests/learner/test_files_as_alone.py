@@ -12,9 +12,12 @@ import pytest
 import torch
 from lightning.fabric import Fabric
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, NotARun, Options
+from dd_lightning.learner import Options
+from dd_lightning.learner.errors import NotARun
 from dd_lightning.learner.folders import Places
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.loops.fabric import FabricStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.draws import each_seed
 from tests.memory_syncer import memory_syncers
 from tests.support.drawn_files import Copy, Files
@@ -165,7 +168,7 @@ def test_hugging_faces_last_checkpoint_is_the_learners_own(start, has_own):
     import transformers
     from transformers.trainer_utils import get_last_checkpoint
 
-    from dd_lightning.learner import DecoupledDiLoCoCallback
+    from dd_lightning.learner.loops.huggingface import DecoupledDiLoCoCallback
 
     class First(transformers.TrainerCallback):
         def on_train_begin(self, args, state, control, **_):

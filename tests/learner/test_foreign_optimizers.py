@@ -8,11 +8,13 @@ import torch
 from torch import nn
 
 from dd_lightning.errors import SettingError
-from dd_lightning.learner import Learner, checkpoints, inner_state
+from dd_lightning.learner import checkpoints, inner_state
 from dd_lightning.learner.checks.steps import MOST_REPLAYED
 from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.transfers import StateCopies
-from dd_lightning.protocol import DonateState, StateFailed, SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import DonateState, StateFailed
 from tests.memory_syncer import memory_syncers
 from tests.support import loops
 

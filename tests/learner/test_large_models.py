@@ -10,7 +10,7 @@ from dd_lightning import Learner
 from dd_lightning.cli import main
 from dd_lightning.learner import values
 from dd_lightning.learner.transfers import Accelerator
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from tests.memory_syncer import memory_syncers
 from tests.support.llamas import llama
 

@@ -7,8 +7,8 @@ import lightning.pytorch as pl
 import pytest
 
 import dd_lightning
-from dd_lightning.learner import DecoupledDiLoCoStrategy
 from dd_lightning.learner.patches import PATCHES
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from tests.trainers import QUIET, Regression, loader
 
 pytestmark = pytest.mark.unit

@@ -2,8 +2,10 @@
 
 import pytest
 
-from dd_lightning.lab.network import LinkModel, WanProfile
-from dd_lightning.transport import PIECES, tcp
+from dd_lightning.lab.network.link import LinkModel
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.transport import tcp
+from dd_lightning.transport.frames import PIECES
 from tests.netns.namespaces import Shape, joined_namespaces, unavailable
 from tests.netns.test_uploads_fill_the_link import own_bit_s
 

@@ -14,17 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from dd_lightning.transport import (
-    Address,
-    Arrival,
-    LearnerChannel,
-    Rendezvous,
-    StoreServer,
-    SyncerChannel,
-    free_pair,
-    lookup,
-    rendezvous_values,
-)
+from dd_lightning.transport.addresses import Address, free_pair
+from dd_lightning.transport.frames import Arrival
+from dd_lightning.transport.learner_channel import LearnerChannel
+from dd_lightning.transport.rendezvous import Rendezvous, StoreServer, lookup, rendezvous_values
+from dd_lightning.transport.syncer_channel import SyncerChannel
 from tests.netns.namespaces import ADDRESSES, Shape, inside, joined_namespaces, unavailable
 from tests.transport_samples import BOUND_S, all_bound, contribution, count, until
 

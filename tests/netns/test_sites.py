@@ -18,7 +18,8 @@ import pytest
 import yaml
 
 from dd_lightning.cli import main
-from dd_lightning.records import Account, read_account, read_tape
+from dd_lightning.records import read_tape
+from dd_lightning.records.data_account import Account, read_account
 from tests.netns.namespaces import ip, unavailable
 from tests.pages import EXAMPLES
 from tests.sites import BIN, commands, status_of

@@ -12,16 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from dd_lightning.protocol import Pong, Progress, Timeouts
-from dd_lightning.transport import (
-    PIECES,
-    Arrival,
-    LearnerChannel,
-    StoreServer,
-    SyncerChannel,
-    lookup,
-    rendezvous_values,
-)
+from dd_lightning.protocol.config import Timeouts
+from dd_lightning.protocol.messages import Pong, Progress
+from dd_lightning.transport.frames import PIECES, Arrival
+from dd_lightning.transport.learner_channel import LearnerChannel
+from dd_lightning.transport.rendezvous import StoreServer, lookup, rendezvous_values
+from dd_lightning.transport.syncer_channel import SyncerChannel
 from tests.netns.namespaces import ADDRESSES, Link, Shape, inside, joined_namespaces, unavailable
 from tests.transport_samples import contribution
 

@@ -10,8 +10,10 @@ from dd_lightning.cli import main
 from dd_lightning.commands.export_sources import read_task
 from dd_lightning.errors import ExitCode
 from dd_lightning.lab.commands.prepare import prepare_data
-from dd_lightning.lab.launch import build_module, load_trained, scrubbed_environment
-from dd_lightning.syncer import RunLocked, read_manifest
+from dd_lightning.lab.launch.processes import scrubbed_environment
+from dd_lightning.lab.launch.task import build_module, load_trained
+from dd_lightning.syncer.checkpoints import read_manifest
+from dd_lightning.syncer.folder import RunLocked
 from dd_lightning.tasks.data.fetch import FetchError, Inaccessible
 from tests.pages import DOCS, ROOT
 

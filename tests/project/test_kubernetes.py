@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from dd_lightning.cli import main
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.pages import DOCS, EXAMPLES, ROOT
 from tests.sites import WAIT_S, commands, status_of
 from tests.support.kubernetes import control_plane

@@ -8,14 +8,10 @@ import torch
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from dd_lightning.algorithm import (
-    BFloat16Codec,
-    RadialDirectional,
-    computed,
-    merge_fragment,
-    radial_directional_average,
-    weighted_average,
-)
+from dd_lightning.algorithm import radial_directional_average, weighted_average
+from dd_lightning.algorithm.codecs import BFloat16Codec
+from dd_lightning.algorithm.merge import RadialDirectional, merge_fragment
+from dd_lightning.algorithm.sums import computed
 from tests.agreement import agreement
 from tests.draws import examples
 

@@ -8,7 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dd_lightning.algorithm import FRAGMENTERS, balanced_fragments, check_partition, resolve
+from dd_lightning.algorithm import balanced_fragments
+from dd_lightning.algorithm.checks import FRAGMENTERS, resolve
+from dd_lightning.algorithm.fragments import check_partition
 from tests.draws import examples
 
 pytestmark = pytest.mark.property

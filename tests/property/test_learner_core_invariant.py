@@ -7,15 +7,15 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dd_lightning.protocol import (
+from dd_lightning.protocol.accounts import Account
+from dd_lightning.protocol.config import AlgorithmConfig
+from dd_lightning.protocol.learner_core import LearnerCore
+from dd_lightning.protocol.messages import (
     HELD,
-    Account,
-    AlgorithmConfig,
     Applied,
     Contribution,
     ContributionHeader,
     Fragment,
-    LearnerCore,
     Payload,
     Pull,
 )

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dd_lightning.records import RunReader, summarize
+from dd_lightning.records import summarize
+from dd_lightning.records.summary import RunReader
 from tests.draws import examples
 from tests.fleet_tapes import fleet_tape
 from tests.tapes import assert_valid, small_tape

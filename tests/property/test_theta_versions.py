@@ -10,15 +10,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from dd_lightning.algorithm import as_source
-from dd_lightning.protocol import KEPT_VERSIONS, SendFragment, TensorInfo
-from dd_lightning.transport import (
-    PayloadCodec,
-    PayloadError,
-    Published,
-    ReceivedVersions,
-    encode_values,
-)
+from dd_lightning.algorithm.sums import as_source
+from dd_lightning.protocol.actions import SendFragment
+from dd_lightning.protocol.delivery.kept_versions import KEPT_VERSIONS
+from dd_lightning.protocol.messages import TensorInfo
+from dd_lightning.transport.payload import PayloadCodec, PayloadError, encode_values
+from dd_lightning.transport.versions import Published, ReceivedVersions
 from tests.draws import examples
 
 pytestmark = pytest.mark.property

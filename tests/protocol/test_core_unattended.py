@@ -5,11 +5,11 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.protocol import SyncerCore
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import messages as msg
 from dd_lightning.protocol.learner_link import Fail, LearnerLink, Reconnect
 from dd_lightning.protocol.run_state import Start
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests.scripted_core import TENSORS, ScriptedCore
 
 pytestmark = pytest.mark.unit

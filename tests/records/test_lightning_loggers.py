@@ -7,9 +7,9 @@ from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
 from dd_lightning.errors import SettingError
-from dd_lightning.records import check_loggers, close_logs, summarize
+from dd_lightning.records import summarize
 from dd_lightning.records.lightning_logger import check_targets
-from dd_lightning.records.loggers import follow_tape
+from dd_lightning.records.loggers import check_loggers, close_logs, follow_tape
 from tests.records.test_running_summary import append
 from tests.tapes import small_tape
 

@@ -11,17 +11,18 @@ from fleet_rows import FleetRows
 from virtual_fleet import Fleet, Setting
 
 from dd_lightning.cli import main
-from dd_lightning.lab.launch import finish_run
-from dd_lightning.lab.report import report_run
-from dd_lightning.protocol import SyncerCore
+from dd_lightning.lab.launch.finish import finish_run
+from dd_lightning.lab.report.page import report_run
 from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.run_state import RunState
-from dd_lightning.records import LOGGER_KINDS, TAPE, follower, read_tape, summarize
+from dd_lightning.protocol.syncer_core import SyncerCore
+from dd_lightning.records import follower, read_tape, summarize
 from dd_lightning.records.bounded import Downsampled
-from dd_lightning.records.loggers import follow_tape
+from dd_lightning.records.loggers import LOGGER_KINDS, follow_tape
 from dd_lightning.records.points import Points
 from dd_lightning.records.running_summary import STATE, read_record, read_results
 from dd_lightning.records.summary import total_of
+from dd_lightning.records.tape import TAPE
 from dd_lightning.records.tape_parts import parts_folder, uncompressed
 from tests.fleet_tapes import fleet_tape
 from tests.records.test_running_summary import append

@@ -9,7 +9,7 @@ from base64 import b64encode
 import pytest
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 from dd_lightning.records.tape import TAPE, read_events
 from dd_lightning.settings import masking
 from dd_lightning.settings.masking import bare_url, is_record_of, mask, mask_output, mask_text

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dd_lightning.lab.report import StudyPlan, StudyRun, figures
-from dd_lightning.lab.report.measures import MEASURES
+from dd_lightning.lab.report import figures
+from dd_lightning.lab.report.measures import MEASURES, StudyPlan, StudyRun
 from dd_lightning.records.running_summary import RunRecord
 from tests.tapes import Tape
 

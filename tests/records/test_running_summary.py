@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from dd_lightning.records import RunningSummary, RunReader, running_summary, summarize
+from dd_lightning.records import running_summary, summarize
+from dd_lightning.records.running_summary import RunningSummary
+from dd_lightning.records.summary import RunReader
 from tests.fleet_tapes import fleet_tape
 
 pytestmark = pytest.mark.unit

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dd_lightning.records import TAPE, runs_in
+from dd_lightning.records.tape import TAPE, runs_in
 
 pytestmark = pytest.mark.unit
 

@@ -10,8 +10,9 @@ import study_versions as versions
 from stored_runs import StoredRuns, command_of, train
 from study_rates import PLAIN, TASKS
 
-from dd_lightning.lab.report import report_study
-from dd_lightning.records import read_tape, runs_in
+from dd_lightning.lab.report.study_report import report_study
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import runs_in
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual, pytest.mark.slow]
 

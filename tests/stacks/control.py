@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.transfers import StateCopies
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from tests.gpu.learners import ADDRESS
 from tests.memory_syncer import memory_syncers
 

@@ -9,7 +9,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.process.stopping import SignalStop
 from dd_lightning.learner.values import GroupValues
-from dd_lightning.transport import digest_of
+from dd_lightning.transport.extra import digest_of
 from tests.pages import DOCS
 from tests.stacks import control, titan
 from tests.stacks import trainings as t

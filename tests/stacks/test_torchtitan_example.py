@@ -15,8 +15,8 @@ from torch.distributed.checkpoint.format_utils import torch_save_to_dcp
 import dd_lightning
 from dd_lightning.cli import main
 from dd_lightning.learner.data.sharding import DataSlot
-from dd_lightning.protocol import SyncerConfig
-from dd_lightning.transport import free_pair
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.transport.addresses import free_pair
 from tests.gpu.devices import start_rank
 from tests.socket_run import run_over_sockets
 from tests.stacks import control, titan

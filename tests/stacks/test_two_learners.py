@@ -12,8 +12,8 @@ from torch.distributed.tensor import parallel
 from torch.nn.functional import cross_entropy
 
 from dd_lightning import Learner
-from dd_lightning.protocol import SyncerConfig
-from dd_lightning.transport import free_pair
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.transport.addresses import free_pair
 from tests.gpu.devices import start_rank
 from tests.socket_run import run_over_sockets
 from tests.stacks import control

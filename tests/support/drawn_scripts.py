@@ -20,7 +20,9 @@ from lightning.pytorch.callbacks import GradientAccumulationScheduler
 from torch import nn
 from torch.optim import lr_scheduler as lrs
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, Learner
+from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.loops.fabric import FabricStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from tests.trainers import QUIET
 
 STEPS, BATCHES, RATE = 60, 10, 3e-3

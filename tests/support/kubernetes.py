@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.support.servers import START_S, program
 from tests.syncer_process import until
 

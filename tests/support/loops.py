@@ -17,7 +17,9 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, Learner
+from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.loops.fabric import FabricStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from tests.trainers import QUIET
 
 ADDRESS = "tcp://127.0.0.1:1"
@@ -145,7 +147,7 @@ def trainer(model, rows, steps, after=nothing, folder=None, **options):
 def hugging_face(model, rows, steps, after=nothing, folder=None, arguments=(), **options):
     import transformers
 
-    from dd_lightning.learner import DecoupledDiLoCoCallback
+    from dd_lightning.learner.loops.huggingface import DecoupledDiLoCoCallback
 
     class After(transformers.TrainerCallback):
         made = 0

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
-from dd_lightning.protocol import SendFragment
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.actions import SendFragment
 from dd_lightning.protocol.data.slot_link import SlotLink
 from dd_lightning.protocol.delivery.last_download import DownloadingLink
 from dd_lightning.protocol.learner_link import Deliver, SendToSyncer

@@ -22,7 +22,9 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
 
 import dd_lightning
-from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, Learner
+from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.loops.fabric import FabricStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from tests.syncer_process import until
 from tests.trainers import QUIET
 

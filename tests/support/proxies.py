@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.support.servers import program
 from tests.syncer_process import until
 

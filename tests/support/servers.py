@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.support.apt_packages import unpack_packages
 
 START_S = 90.0

@@ -15,9 +15,12 @@ from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 from torch.utils.data import DataLoader
 
-from dd_lightning.lab.launch import Settings, check_settings, check_task, is_data_parallel
-from dd_lightning.lab.simulate import DataParallelRun, SimulatedRun
-from dd_lightning.records import SUMMARY, TAPE, read_tape
+from dd_lightning.lab.launch.settings import Settings, check_settings, is_data_parallel
+from dd_lightning.lab.launch.task import check_task
+from dd_lightning.lab.simulate.data_parallel import DataParallelRun
+from dd_lightning.lab.simulate.run import SimulatedRun
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import SUMMARY, TAPE
 from tests.simulated_runs import Silent
 
 COMMON = "mode=simulate simulate.step_s=1 simulate.parameters=1e9 evaluate.every_s=1e6"

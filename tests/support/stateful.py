@@ -14,7 +14,7 @@ from torch.nn.utils import prune
 
 from dd_lightning import Learner
 from dd_lightning.commands import export
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.records import summarize
 from tests.socket_run import run_over_sockets
 from tests.trainers import WAIT_S

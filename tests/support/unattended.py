@@ -11,7 +11,7 @@ from pathlib import Path
 
 from dd_lightning.commands.status import Asker
 from dd_lightning.records import read_tape
-from dd_lightning.transport import free_pair, part_folder
+from dd_lightning.transport.addresses import free_pair, part_folder
 from tests.forked import Forked
 from tests.syncer_process import END_S, until
 

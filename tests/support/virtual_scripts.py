@@ -7,16 +7,16 @@ import random
 import threading
 from dataclasses import dataclass
 
-from dd_lightning.lab.network import WanProfile
+from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.simulate.learner import ADDRESS, VirtualComm
 from dd_lightning.lab.simulate.network import VirtualNetwork
 from dd_lightning.lab.simulate.processes import VirtualDisk, VirtualSyncer
 from dd_lightning.lab.simulate.time import Actor, VirtualTime
-from dd_lightning.protocol import AUTO, SyncerConfig
+from dd_lightning.protocol.config import AUTO, SyncerConfig
 from dd_lightning.protocol.messages import Query
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import SyncerSettings
 from dd_lightning.syncer.rollback import LiveRollback
+from dd_lightning.syncer.settings import SyncerSettings
 from tests.support.drawn_scripts import STEPS, Interrupt, training_of
 
 STEP_S, MOST_S = 0.1, 600.0

@@ -125,7 +125,7 @@ def _open_only(settings, folder):
     """Open the run as its processes would, and end without training."""
     from dd_lightning.lab.launch.jobs.syncers import syncer_arguments
     from dd_lightning.lab.launch.starter import write_configs
-    from dd_lightning.learner import newest_whole
+    from dd_lightning.learner.checkpoints import newest_whole
     from dd_lightning.syncer.run import SyncerRun
     from dd_lightning.syncer.settings import parse
     from dd_lightning.theta import load_parameters, parameters_sha256

@@ -11,7 +11,7 @@ import pytest
 
 from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
-from dd_lightning.records import EVALUATIONS, TapeWriter, read_evaluations
+from dd_lightning.records.tape import EVALUATIONS, TapeWriter, read_evaluations
 from dd_lightning.syncer.best import best_files, kept_if_best
 
 pytestmark = pytest.mark.unit

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from dd_lightning.commands import checkpoint, keys, status, stop
-from dd_lightning.transport import new_keys
+from dd_lightning.transport.keys import new_keys
 from tests.support.unattended import SETTINGS, Unattended
 from tests.syncer_process import END_S, until
 

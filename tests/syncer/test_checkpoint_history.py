@@ -10,8 +10,11 @@ import pytest
 import torch
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol import CopyToMirror, Start, SyncerConfig, SyncerCore, WriteCheckpoint
-from dd_lightning.syncer import CheckpointWriter
+from dd_lightning.protocol.actions import CopyToMirror, WriteCheckpoint
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.run_state import Start
+from dd_lightning.protocol.syncer_core import SyncerCore
+from dd_lightning.syncer.checkpoints import CheckpointWriter
 from dd_lightning.syncer.history import CheckpointInfo, checkpoint_at, read_history, thinned
 from dd_lightning.syncer.resuming import continued
 from dd_lightning.theta import STATE_KEY

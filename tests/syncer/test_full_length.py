@@ -9,17 +9,12 @@ from hypothesis import strategies as st
 
 from dd_lightning.algorithm.codecs import Int1Codec, Int2Codec, codec_of_downloads
 from dd_lightning.algorithm.outer import build_outer_optimizer
-from dd_lightning.protocol import (
-    Contribution,
-    ContributionHeader,
-    Merge,
-    Payload,
-    SyncerConfig,
-    TensorInfo,
-    build_layout,
-)
+from dd_lightning.protocol.actions import Merge
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.layout import build_layout
+from dd_lightning.protocol.messages import Contribution, ContributionHeader, Payload, TensorInfo
 from dd_lightning.syncer.module import Merger, Theta
-from dd_lightning.transport import PayloadCodec
+from dd_lightning.transport.payload import PayloadCodec
 
 pytestmark = pytest.mark.property
 CODECS = {"int2": Int2Codec(), "int1": Int1Codec()}

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from dd_lightning.cli import main
-from dd_lightning.syncer import Started
+from dd_lightning.syncer.folder import Started
 from dd_lightning.syncer.mirror import Mirror
 from dd_lightning.syncer.mirror_store import PART_BYTES
 from dd_lightning.theta import STATE_KEY

@@ -8,7 +8,8 @@ import signal
 import pytest
 
 from dd_lightning.records import read_tape, summarize
-from dd_lightning.syncer import newest_checkpoint, parse
+from dd_lightning.syncer.folder import newest_checkpoint
+from dd_lightning.syncer.settings import parse
 from dd_lightning.theta import read_checkpoint
 from tests.support.servers import s3_server
 from tests.support.unattended import SETTINGS, Unattended

@@ -6,9 +6,10 @@ import pytest
 import torch
 from msgspec import structs
 
-from dd_lightning.algorithm import MergeContext, computed, merge_fragment
-from dd_lightning.algorithm.merge import Adaptive, Average
+from dd_lightning.algorithm import MergeContext
+from dd_lightning.algorithm.merge import Adaptive, Average, merge_fragment
 from dd_lightning.algorithm.merge_context import asks_for_context
+from dd_lightning.algorithm.sums import computed
 from dd_lightning.errors import SettingError
 from tests.pages import DOCS, fenced
 from tests.syncer_jobs import config_of, contribution, job, module_of

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from dd_lightning.checksums import unsealed
-from dd_lightning.syncer import Started, parse, read_started
 from dd_lightning.syncer import mirror as module
+from dd_lightning.syncer.folder import Started, read_started
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror import Mirror, MirrorError, Replaced, within
 from dd_lightning.syncer.mirror_seal import (
@@ -22,6 +22,7 @@ from dd_lightning.syncer.mirror_seal import (
 )
 from dd_lightning.syncer.mirror_store import Store
 from dd_lightning.syncer.resuming import find_past
+from dd_lightning.syncer.settings import parse
 from dd_lightning.theta import STATE_KEY
 
 pytestmark = pytest.mark.unit

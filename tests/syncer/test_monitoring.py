@@ -14,8 +14,9 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from dd_lightning.commands import status
-from dd_lightning.syncer import StatusReport, metrics
-from dd_lightning.transport import Address, free_pair
+from dd_lightning.syncer import metrics
+from dd_lightning.syncer.status import StatusReport
+from dd_lightning.transport.addresses import Address, free_pair
 from tests.pages import DOCS
 from tests.scripted_core import ScriptedCore
 from tests.support.servers import get, program, serving

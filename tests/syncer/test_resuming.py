@@ -8,10 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from dd_lightning.protocol import PRESETS, SyncerConfig
-from dd_lightning.syncer import RunLock, Started, command, load_config, parse
+from dd_lightning.protocol.config import PRESETS, SyncerConfig
+from dd_lightning.syncer import command
+from dd_lightning.syncer.folder import RunLock, Started
 from dd_lightning.syncer.mirror import Mirror, MirrorError
 from dd_lightning.syncer.rebuilding import _without_classes
+from dd_lightning.syncer.settings import load_config, parse
 from dd_lightning.theta import STATE_KEY
 
 pytestmark = pytest.mark.unit

@@ -6,7 +6,8 @@ import pytest
 
 from dd_lightning.records import read_tape
 from dd_lightning.syncer import command
-from dd_lightning.transport import locate, lookup, parse_address
+from dd_lightning.transport.addresses import locate, parse_address
+from dd_lightning.transport.rendezvous import lookup
 from tests.syncer_process import END_S, SETTINGS, Syncer, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]

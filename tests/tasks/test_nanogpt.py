@@ -9,7 +9,8 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch import build_module, check_settings
+from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.lab.launch.task import build_module
 from dd_lightning.tasks.text.nanogpt import MAX_TEXT_BYTES, CharacterData
 from tests.simulated_runs import Silent, prepare
 

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from dd_lightning.algorithm import PIECE, Difference
+from dd_lightning.algorithm.sums import PIECE, Difference
 from dd_lightning.learner import transfers
-from dd_lightning.protocol import Contribution, TensorInfo
+from dd_lightning.protocol.messages import Contribution, TensorInfo
 from dd_lightning.transport.payload import PayloadCodec, encode_values
 
 pytestmark = pytest.mark.unit

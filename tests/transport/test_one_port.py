@@ -12,21 +12,15 @@ import psutil
 import pytest
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol import Released
-from dd_lightning.syncer import SyncerRuntime, parse
-from dd_lightning.transport import (
-    Arrival,
-    Disconnected,
-    KeyRefused,
-    LearnerChannel,
-    Malformed,
-    load_dial_keys,
-    lookup,
-    new_keys,
-    parse_address,
-    revoke_keys,
-)
+from dd_lightning.protocol.messages import Released
+from dd_lightning.syncer.runtime import SyncerRuntime
+from dd_lightning.syncer.settings import parse
+from dd_lightning.transport.addresses import parse_address
+from dd_lightning.transport.frames import Arrival, Disconnected, Malformed
+from dd_lightning.transport.keys import load_dial_keys, new_keys, revoke_keys
+from dd_lightning.transport.learner_channel import KeyRefused, LearnerChannel
 from dd_lightning.transport.proxies import ProxyError, configured_proxy
+from dd_lightning.transport.rendezvous import lookup
 from tests.support.proxies import dialogue, forwarder, real_proxy
 from tests.syncer_process import until as wait_until
 from tests.transport_samples import (

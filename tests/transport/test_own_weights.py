@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from dd_lightning.protocol import Fragment, TensorInfo
-from dd_lightning.transport import PayloadCodec, PayloadError, ReceivedVersions, encode_values
+from dd_lightning.protocol.messages import Fragment, TensorInfo
 from dd_lightning.transport.own_weights import with_own_bytes, without_bytes
+from dd_lightning.transport.payload import PayloadCodec, PayloadError, encode_values
+from dd_lightning.transport.versions import ReceivedVersions
 
 pytestmark = pytest.mark.unit
 

@@ -3,15 +3,11 @@
 import pytest
 import torch
 
-from dd_lightning.protocol import KEPT_CHANGES, SendFragment, TensorInfo
-from dd_lightning.protocol.actions import MAIN, ROUNDED, CoarseCopy, DownloadPlan
-from dd_lightning.transport import (
-    PayloadCodec,
-    PayloadError,
-    Published,
-    ReceivedVersions,
-    encode_values,
-)
+from dd_lightning.protocol.actions import MAIN, ROUNDED, CoarseCopy, DownloadPlan, SendFragment
+from dd_lightning.protocol.delivery.downloads import KEPT_CHANGES
+from dd_lightning.protocol.messages import TensorInfo
+from dd_lightning.transport.payload import PayloadCodec, PayloadError, encode_values
+from dd_lightning.transport.versions import Published, ReceivedVersions
 
 pytestmark = pytest.mark.unit
 TENSORS = (

@@ -8,30 +8,28 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from dd_lightning.commands import keys as keys_command
-from dd_lightning.protocol import PROTOCOL_VERSION
-from dd_lightning.transport import (
+from dd_lightning.protocol.messages import PROTOCOL_VERSION
+from dd_lightning.transport import frames, rendezvous, syncer_channel
+from dd_lightning.transport.addresses import parse_address
+from dd_lightning.transport.frames import Arrival, Disconnected
+from dd_lightning.transport.keys import (
     LEARNER,
     OPERATOR,
     SYNCER_FILE,
-    Arrival,
-    Disconnected,
-    KeyRefused,
-    LearnerChannel,
-    ProtocolMismatch,
-    Rendezvous,
-    StoreServer,
-    SyncerChannel,
-    frames,
     key_file,
     load_dial_keys,
     load_syncer_keys,
-    lookup,
     new_keys,
-    parse_address,
-    rendezvous,
-    rendezvous_values,
-    syncer_channel,
 )
+from dd_lightning.transport.learner_channel import KeyRefused, LearnerChannel
+from dd_lightning.transport.rendezvous import (
+    ProtocolMismatch,
+    Rendezvous,
+    StoreServer,
+    lookup,
+    rendezvous_values,
+)
+from dd_lightning.transport.syncer_channel import SyncerChannel
 from tests.support.gateway import Gateway
 from tests.transport_samples import BOUND_S, all_bound, contribution, count, goodbye, until
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from dd_lightning.algorithm import canonical_name, embedding_names
+from dd_lightning.algorithm.fragments import canonical_name, embedding_names
 
 pytestmark = pytest.mark.unit
 

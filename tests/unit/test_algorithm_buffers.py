@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from dd_lightning.algorithm import merge_buffers
-from dd_lightning.algorithm.merge import spectral_vectors
+from dd_lightning.algorithm.merge import merge_buffers, spectral_vectors
 
 pytestmark = pytest.mark.unit
 MEAN, VARIANCE = "bn.running_mean", "bn.running_var"

@@ -9,21 +9,17 @@ import struct
 import pytest
 import torch
 
-from dd_lightning.algorithm import (
-    CODECS,
-    PIECE,
+from dd_lightning.algorithm import Codec, rounding
+from dd_lightning.algorithm.checks import CODECS, resolve
+from dd_lightning.algorithm.codecs import (
     BFloat16Codec,
-    Codec,
-    Difference,
     Int4Codec,
     Int8Codec,
     NoCodec,
-    computed,
     dtype_from_name,
     dtype_name,
-    resolve,
-    rounding,
 )
+from dd_lightning.algorithm.sums import PIECE, Difference, computed
 
 pytestmark = pytest.mark.unit
 FLOATS = [torch.float32, torch.float64, torch.float16, torch.bfloat16]

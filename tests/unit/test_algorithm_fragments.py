@@ -5,14 +5,13 @@ from __future__ import annotations
 import pytest
 import torch
 
-from dd_lightning.algorithm import (
-    FRAGMENTERS,
-    balanced_fragments,
+from dd_lightning.algorithm import balanced_fragments
+from dd_lightning.algorithm.checks import FRAGMENTERS, resolve
+from dd_lightning.algorithm.fragments import (
     check_partition,
     cut_large,
     join_rows,
     layer_fragments,
-    resolve,
     split_name,
     strided_fragments,
     tensor_fragments,

@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from dd_lightning.algorithm import Move, computed, outer_gradient
+from dd_lightning.algorithm import outer_gradient
+from dd_lightning.algorithm.merge import Move
+from dd_lightning.algorithm.sums import computed
 
 pytestmark = pytest.mark.unit
 

@@ -8,17 +8,15 @@ import pytest
 import torch
 
 from dd_lightning.algorithm import (
-    MERGE_RULES,
     Average,
-    RadialDirectional,
-    computed,
-    merge_fragment,
     outer_gradient,
     radial_directional_average,
-    resolve,
     token_weight,
     weighted_average,
 )
+from dd_lightning.algorithm.checks import MERGE_RULES, resolve
+from dd_lightning.algorithm.merge import RadialDirectional, merge_fragment
+from dd_lightning.algorithm.sums import computed
 from tests.agreement import agreement
 
 pytestmark = pytest.mark.unit

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from dd_lightning.algorithm import DEFAULT_OUTER, build_outer_optimizer, check_outer
+from dd_lightning.algorithm.outer import DEFAULT_OUTER, build_outer_optimizer, check_outer
 
 pytestmark = pytest.mark.unit
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 import pytest
 
 from dd_lightning import algorithm
-from dd_lightning.algorithm import (
+from dd_lightning.algorithm.checks import (
     CODECS,
     FRAGMENTERS,
     MERGE_RULES,
-    RadialDirectional,
     check_choice,
     check_number,
-    check_outer,
     resolve,
 )
-from dd_lightning.protocol import PRESETS, AlgorithmConfig, SyncerConfig
+from dd_lightning.algorithm.merge import RadialDirectional
+from dd_lightning.algorithm.outer import check_outer
+from dd_lightning.protocol.config import PRESETS, AlgorithmConfig, SyncerConfig
 
 pytestmark = pytest.mark.unit
 
@@ -77,7 +77,7 @@ def test_few_merges_under_high_momentum_are_a_caution():
 
 def test_resolve_takes_names_targets_and_instances():
     assert resolve("merge", "rda", MERGE_RULES) == RadialDirectional()
-    spec = {"_target_": "dd_lightning.algorithm.RadialDirectional", "min_numel": 4}
+    spec = {"_target_": "dd_lightning.algorithm.merge.RadialDirectional", "min_numel": 4}
     assert resolve("merge", spec, MERGE_RULES) == RadialDirectional(min_numel=4)
     rule = RadialDirectional(min_numel=2)
     assert resolve("merge", rule, MERGE_RULES) is rule
@@ -93,7 +93,7 @@ def test_resolve_takes_names_targets_and_instances():
         ("codec", {"_target_": f"{__name__}.Started"}, "a class with encode, decode, num_bytes"),
         (
             "merge",
-            {"_target_": "dd_lightning.algorithm.RadialDirectional", "size": 1},
+            {"_target_": "dd_lightning.algorithm.merge.RadialDirectional", "size": 1},
             "the keys min_numel, cancel_below",
         ),
         ("merge", 3, "an object with __call__"),

@@ -5,18 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
-from dd_lightning.algorithm import (
-    Average,
-    Int4Codec,
-    Int8Codec,
-    Move,
-    RadialDirectional,
-    computed,
-    merge_fragment,
-    radial_directional_average,
-    weighted_average,
-)
+from dd_lightning.algorithm import Average, radial_directional_average, weighted_average
 from dd_lightning.algorithm import sums as sums
+from dd_lightning.algorithm.codecs import Int4Codec, Int8Codec
+from dd_lightning.algorithm.merge import Move, RadialDirectional, merge_fragment
+from dd_lightning.algorithm.sums import computed
 from tests.agreement import agreement
 
 pytestmark = pytest.mark.unit

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.algorithm import GraceEstimator, contribution_weight, token_weight
+from dd_lightning.algorithm import contribution_weight, token_weight
+from dd_lightning.algorithm.grace import GraceEstimator
 from dd_lightning.algorithm.merge import length_gain
 
 pytestmark = pytest.mark.unit

@@ -14,8 +14,8 @@ import torch
 from msgspec.structs import replace
 
 from dd_lightning.protocol import messages as msg
-from dd_lightning.syncer import RunLock, RunLocked
-from dd_lightning.transport import PayloadCodec, PayloadError, require_finite
+from dd_lightning.syncer.folder import RunLock, RunLocked
+from dd_lightning.transport.payload import PayloadCodec, PayloadError, require_finite
 from tests.scripted_core import ScriptedCore
 from tests.syncer_jobs import encode
 

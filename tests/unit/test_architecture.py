@@ -91,8 +91,7 @@ def level_of(module: str, top: str = "dd_lightning.") -> int | None:
 @pytest.mark.parametrize("top", LAYERS)
 def test_every_package_has_a_level(top) -> None:
     packages = {package_of(name, top) for name in PACKAGES if name.startswith(top)}
-    # Former names of every level lead through `compatibility`, so it has no level of its own.
-    assert packages - {"compatibility"} == set.union(*LAYERS[top])
+    assert packages == set.union(*LAYERS[top])
 
 
 def test_nothing_outside_the_lab_imports_it() -> None:
@@ -132,7 +131,7 @@ def test_learners_take_lightning_from_the_package_in_use() -> None:
 def folder_of(module: str) -> str:
     """Its package with all below it, as `dd_lightning.learner` or `dd_lightning.lab.launch`."""
     parts = module.split(".")
-    return ".".join(parts[: 3 if parts[1:2] in (["lab"], ["tasks"], ["compatibility"]) else 2])
+    return ".".join(parts[: 3 if parts[1:2] in (["lab"], ["tasks"]) else 2])
 
 
 @pytest.mark.parametrize("unit_of", [str, folder_of], ids=["modules", "packages"])

@@ -6,9 +6,12 @@ import itertools
 
 import pytest
 
-from dd_lightning.algorithm import DEFAULT_AVERAGE_PATTERN
-from dd_lightning.lab.launch import check_settings
-from dd_lightning.protocol import Join, SyncerConfig, SyncerCore, TensorInfo, Welcome, build_layout
+from dd_lightning.algorithm.checks import DEFAULT_AVERAGE_PATTERN
+from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.layout import build_layout
+from dd_lightning.protocol.messages import Join, TensorInfo, Welcome
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests.scripted_core import ScriptedCore
 from tests.unit.test_launch_settings import resolved
 

@@ -9,16 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from dd_lightning.lab.chaos import (
-    DONE,
-    ORDERS,
-    FaultPlan,
-    NewRows,
-    RunChaos,
-    RunShape,
-    append,
-)
-from dd_lightning.lab.launch import ChaosTargets
+from dd_lightning.lab.chaos.injector import RunChaos
+from dd_lightning.lab.chaos.orders import DONE, ORDERS, NewRows, append
+from dd_lightning.lab.chaos.plan import FaultPlan, RunShape
+from dd_lightning.lab.launch.run import ChaosTargets
 
 pytestmark = pytest.mark.unit
 SHAPE = RunShape(

@@ -11,8 +11,8 @@ import pytest
 import yaml
 
 import dd_lightning.conf as conf
-from dd_lightning.lab.chaos import FaultPlan, RunShape
 from dd_lightning.lab.chaos import plan as module
+from dd_lightning.lab.chaos.plan import FaultPlan, RunShape
 
 pytestmark = pytest.mark.unit
 SMOKE = RunShape(

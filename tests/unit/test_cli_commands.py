@@ -16,8 +16,8 @@ from omegaconf import OmegaConf
 from dd_lightning.cli import COMMANDS, main
 from dd_lightning.commands import doctor
 from dd_lightning.lab.commands.shared_flags import as_settings
-from dd_lightning.protocol import Timeouts
-from dd_lightning.records import FIELDS
+from dd_lightning.protocol.config import Timeouts
+from dd_lightning.records.tape import FIELDS
 
 pytestmark = pytest.mark.unit
 PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]

@@ -1,4 +1,4 @@
-"""How scripts/compare_optimizers.py finds the learning rate of a row."""
+"""How scripts/studies/compare_optimizers.py finds the learning rate of a row."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 pytestmark = pytest.mark.unit
-SCRIPT = Path(__file__).parents[2] / "scripts" / "compare_optimizers.py"
+SCRIPT = Path(__file__).parents[2] / "scripts" / "studies" / "compare_optimizers.py"
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
-from dd_lightning.protocol import Closed, Refused
+from dd_lightning.protocol.messages import Closed, Refused
 from tests.fleet import Fleet, of_a_large_model
 from tests.fleet_learner import Spec
 from tests.scripted_core import ScriptedCore

@@ -9,15 +9,9 @@ from collections import Counter
 
 import pytest
 
-from dd_lightning.protocol import (
-    Contributed,
-    Fragment,
-    Initial,
-    Layout,
-    SendInitial,
-    Timeouts,
-    Welcome,
-)
+from dd_lightning.protocol.config import Timeouts
+from dd_lightning.protocol.layout import Layout
+from dd_lightning.protocol.messages import Contributed, Fragment, Initial, SendInitial, Welcome
 from tests.fleet import Fleet
 from tests.fleet_learner import Spec
 from tests.scripted_core import ScriptedCore

@@ -5,8 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.protocol import KEPT_CHANGES, KEPT_VERSIONS, WINDOW, SyncerCore
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.delivery.downloads import KEPT_CHANGES
+from dd_lightning.protocol.delivery.kept_versions import KEPT_VERSIONS
+from dd_lightning.protocol.donations import WINDOW
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests import scripted_core
 from tests.scripted_core import TOKENS, ScriptedCore
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from dd_lightning.algorithm import (
+from dd_lightning.algorithm.grace import (
     GraceEstimator,
     Lateness,
     MovingAverage,
@@ -15,16 +15,9 @@ from dd_lightning.algorithm import (
     in_flight_bound,
     lateness_window,
 )
-from dd_lightning.protocol import (
-    Account,
-    FragmentOffers,
-    Round,
-    RoundBook,
-    RunClock,
-    SentPull,
-    element_weighted,
-    ledger_rows,
-)
+from dd_lightning.protocol.accounts import Account, element_weighted, ledger_rows
+from dd_lightning.protocol.members import FragmentOffers, RunClock
+from dd_lightning.protocol.run_state import Round, RoundBook, SentPull
 
 pytestmark = pytest.mark.unit
 

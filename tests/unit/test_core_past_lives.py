@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.protocol import Account, PastLives, SyncerCore
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.accounts import Account, PastLives
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests.scripted_core import TOKENS, ScriptedCore
 
 pytestmark = pytest.mark.unit

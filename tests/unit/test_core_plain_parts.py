@@ -7,8 +7,11 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.protocol import AlgorithmConfig, SyncerConfig, TensorInfo, Timeouts, build_layout
-from dd_lightning.records import FIELDS, SCHEMA, TapeError, TapeWriter, read_tape
+from dd_lightning.protocol.config import AlgorithmConfig, SyncerConfig, Timeouts
+from dd_lightning.protocol.layout import build_layout
+from dd_lightning.protocol.messages import TensorInfo
+from dd_lightning.records import TapeError, read_tape
+from dd_lightning.records.tape import FIELDS, SCHEMA, TapeWriter
 
 pytestmark = pytest.mark.unit
 TENSORS = (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.protocol import Finish, Progress, Pull, Rejoin
+from dd_lightning.protocol.messages import Finish, Progress, Pull, Rejoin
 from tests.scripted_core import TOKENS, ScriptedCore
 
 pytestmark = pytest.mark.unit

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.protocol import MINUTE_S, MOST_IDS, MOST_ROWS
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.admission import MOST_IDS
+from dd_lightning.protocol.rounds import MOST_ROWS
+from dd_lightning.protocol.run_state import MINUTE_S
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit

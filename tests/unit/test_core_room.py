@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.protocol import NON_FINITE
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.safeguards.guard import NON_FINITE
 from tests.fleet import Fleet, MessageFault, Spec, of_a_large_model
 from tests.fleet_checks import held_bytes
 from tests.scripted_core import TOKENS, ScriptedCore

@@ -8,13 +8,8 @@ import pytest
 import torch
 from torch import nn
 
-from dd_lightning.learner import (
-    BackgroundCopy,
-    SplitCheckpoint,
-    cut_path,
-    put_together,
-    write_whole,
-)
+from dd_lightning.learner.cuts import SplitCheckpoint, cut_path, put_together, write_whole
+from dd_lightning.learner.transfers import BackgroundCopy
 
 pytestmark = pytest.mark.unit
 

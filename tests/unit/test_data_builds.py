@@ -18,13 +18,18 @@ from pathlib import Path
 
 import pytest
 
-from dd_lightning.tasks.data import NpmPackage, npm, read_manifest
-from dd_lightning.tasks.text import TextData, sotu
+from dd_lightning.tasks.data import npm
+from dd_lightning.tasks.data.npm import NpmPackage
+from dd_lightning.tasks.data.shards import read_manifest
+from dd_lightning.tasks.text import sotu
 from dd_lightning.tasks.text.corpus import SOURCES as TEXT_SOURCES
-from dd_lightning.tasks.vision import VisionData, openmoji
+from dd_lightning.tasks.text.prepare import TextData
+from dd_lightning.tasks.vision import openmoji
 from dd_lightning.tasks.vision.prepare import SOURCES as VISION_SOURCES
-from dd_lightning.tasks.vision_language import VisionLanguageData, sources
+from dd_lightning.tasks.vision.prepare import VisionData
+from dd_lightning.tasks.vision_language import sources
 from dd_lightning.tasks.vision_language.prepare import SOURCES as VISION_LANGUAGE_SOURCES
+from dd_lightning.tasks.vision_language.prepare import VisionLanguageData
 from tests.named_pictures import write_named
 from tests.pictures import write_pictures
 

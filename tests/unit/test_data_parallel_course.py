@@ -6,10 +6,11 @@ from itertools import repeat
 
 import pytest
 
-from dd_lightning.lab.chaos import FaultPlan, RunShape
-from dd_lightning.lab.launch import DataParallel
-from dd_lightning.lab.network import BITS_PER_BYTE, WanProfile
-from dd_lightning.lab.simulate import Course, FaultTimes, JobLost, Ring, chunks
+from dd_lightning.lab.chaos.plan import FaultPlan, RunShape
+from dd_lightning.lab.launch.settings import DataParallel
+from dd_lightning.lab.network.link import BITS_PER_BYTE
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.lab.simulate.data_parallel_time import Course, FaultTimes, JobLost, Ring, chunks
 
 pytestmark = pytest.mark.unit
 LEASE_S, RESTART_S, DOWNSCALE_S, UPSCALE_S = 10.0, 5.0, 3.0, 2.0

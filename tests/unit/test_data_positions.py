@@ -5,14 +5,11 @@ from __future__ import annotations
 import pytest
 
 from dd_lightning.learner import checkpoints
-from dd_lightning.protocol import (
-    DataPositions,
-    JoinState,
-    LearnerLink,
-    ProgressReport,
-    SyncerCore,
-)
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.accounts import DataPositions
+from dd_lightning.protocol.learner_core import JoinState
+from dd_lightning.protocol.learner_link import LearnerLink, ProgressReport
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests.scripted_core import TENSORS, ScriptedCore
 
 pytestmark = pytest.mark.unit

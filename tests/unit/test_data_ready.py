@@ -12,7 +12,8 @@ import torch
 from fsspec.implementations.memory import MemoryFileSystem
 from fsspec.registry import known_implementations
 
-from dd_lightning.tasks.data import fetch, read_manifest
+from dd_lightning.tasks.data import fetch
+from dd_lightning.tasks.data.shards import read_manifest
 from dd_lightning.tasks.text import TextDataModule
 from dd_lightning.tasks.vision import VisionDataModule
 from dd_lightning.tasks.vision_language import VisionLanguageDataModule

@@ -9,9 +9,9 @@ import threading
 
 import pytest
 
-from dd_lightning.tasks.data import (
+from dd_lightning.tasks.data.cache import build_once
+from dd_lightning.tasks.data.shards import (
     Manifest,
-    build_once,
     read_manifest,
     read_shard,
     write_manifest,

@@ -11,8 +11,10 @@ import numpy as np
 import pytest
 import torch
 
-from dd_lightning.tasks.data import Groups, ShardStream, Split, StreamPlan, write_shards
-from dd_lightning.tasks.data.split import deal_samples, own_samples
+from dd_lightning.tasks.data.groups import Groups
+from dd_lightning.tasks.data.shards import write_shards
+from dd_lightning.tasks.data.split import Split, deal_samples, own_samples
+from dd_lightning.tasks.data.stream import ShardStream, StreamPlan
 from dd_lightning.tasks.text import GPTModule, TextDataModule
 from dd_lightning.tasks.vision import VisionDataModule, VisionModule
 from tests.pictures import write_pictures

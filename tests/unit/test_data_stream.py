@@ -9,7 +9,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from dd_lightning.tasks.data import ShardStream, StreamPlan, write_shards
+from dd_lightning.tasks.data.shards import write_shards
+from dd_lightning.tasks.data.stream import ShardStream, StreamPlan
 
 pytestmark = pytest.mark.unit
 SAMPLES = 50

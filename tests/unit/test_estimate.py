@@ -10,17 +10,17 @@ import msgspec
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.lab.network import WanProfile
-from dd_lightning.lab.simulate import (
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.lab.simulate import merge_time
+from dd_lightning.lab.simulate.estimate import estimate_run
+from dd_lightning.lab.simulate.estimate_links import (
     HEADER_BYTES_DOWN,
     HEADER_BYTES_UP,
     REPORT_BYTES,
-    estimate_run,
-    merge_time,
     slow_start_s,
 )
-from dd_lightning.protocol import SyncerConfig, TensorInfo
-from dd_lightning.protocol.messages import Pong, Size
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import Pong, Size, TensorInfo
 
 pytestmark = pytest.mark.unit
 MEGABYTE_A_SECOND = 8 * 1500 / 1448  # Mbit/s, with what packets add

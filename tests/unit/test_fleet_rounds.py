@@ -7,14 +7,16 @@ from random import Random
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.lab.simulate import (
+from dd_lightning.lab.simulate.goodput import (
     FleetParameters,
     RoundRules,
+    simulate_fleet,
+    simulate_rounds,
+)
+from dd_lightning.lab.simulate.goodput_paper import (
     data_parallel_slowdown,
     heterogeneous,
     read_capacity,
-    simulate_fleet,
-    simulate_rounds,
     wall_time,
 )
 

@@ -10,22 +10,19 @@ import numpy as np
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.lab.simulate import (
-    PAPER,
+from dd_lightning.lab.simulate.goodput import (
     ExponentiatedWeibull,
     FailureTrace,
     FleetParameters,
     LearnerTime,
     RoundRules,
-    errors,
-    paper_rows,
-    paper_value,
     simulate_elastic,
     simulate_fleet,
     simulate_rigid,
     simulate_rounds,
     uptime,
 )
+from dd_lightning.lab.simulate.goodput_paper import PAPER, errors, paper_rows, paper_value
 from tests.pages import DOCS
 
 pytestmark = pytest.mark.unit

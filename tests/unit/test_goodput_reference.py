@@ -7,7 +7,12 @@ from random import Random
 
 import pytest
 
-from dd_lightning.lab.simulate import YEAR_S, ExponentiatedWeibull, FleetParameters, simulate_fleet
+from dd_lightning.lab.simulate.goodput import (
+    YEAR_S,
+    ExponentiatedWeibull,
+    FleetParameters,
+    simulate_fleet,
+)
 from tests.fleet_reference import Chips, play
 
 pytestmark = pytest.mark.unit

@@ -11,19 +11,17 @@ import torch
 from torch import nn
 
 from dd_lightning import MuonWithAdamW
-from dd_lightning.learner import GroupInnerState, InnerExchange, InnerState, StateCopies, raw_bytes
-from dd_lightning.protocol import (
-    Assembly,
+from dd_lightning.learner.inner_state import GroupInnerState, InnerExchange, InnerState, raw_bytes
+from dd_lightning.learner.transfers import StateCopies
+from dd_lightning.protocol import donations as transfer
+from dd_lightning.protocol.donations import Assembly, Entry, StateSource, TransferError
+from dd_lightning.protocol.messages import (
     DonateState,
-    Entry,
     StateChunk,
     StatePart,
     StatePayload,
-    StateSource,
-    TransferError,
     checksum,
 )
-from dd_lightning.protocol import donations as transfer
 
 pytestmark = pytest.mark.unit
 OPTIMIZERS = {

@@ -19,7 +19,8 @@ from lightning.pytorch.strategies.xla import XLAStrategy
 from torch import nn
 from torch.distributed.fsdp import ShardingStrategy
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy, FlatShard
+from dd_lightning.learner.shards import FlatShard
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from tests.foreign_strategy import Foreign
 
 pytestmark = pytest.mark.unit

@@ -9,9 +9,9 @@ import subprocess
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.learner import identify
-from dd_lightning.syncer import parse
-from dd_lightning.transport import (
+from dd_lightning.learner.options import identify
+from dd_lightning.syncer.settings import parse
+from dd_lightning.transport.keys import (
     ALLOWED_FILE,
     LEARNER,
     OPERATOR,

@@ -6,16 +6,12 @@ import pytest
 import torch
 from torch import nn
 
-from dd_lightning.algorithm import join_rows
-from dd_lightning.learner import ModelValues
-from dd_lightning.protocol import (
-    AlgorithmConfig,
-    SyncerConfig,
-    SyncerCore,
-    TensorInfo,
-    build_layout,
-)
-from dd_lightning.protocol.layout import restored_layout
+from dd_lightning.algorithm.fragments import join_rows
+from dd_lightning.learner.values import ModelValues
+from dd_lightning.protocol.config import AlgorithmConfig, SyncerConfig
+from dd_lightning.protocol.layout import build_layout, restored_layout
+from dd_lightning.protocol.messages import TensorInfo
+from dd_lightning.protocol.syncer_core import SyncerCore
 from dd_lightning.theta import load_theta, parameters_sha256
 from tests.syncer_jobs import config_of, contribution, job, module_with
 

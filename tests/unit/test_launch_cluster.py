@@ -9,7 +9,10 @@ import sys
 import pytest
 
 from dd_lightning.lab.commands import launch
-from dd_lightning.lab.launch import NoAnswer, View, cluster, watch_run
+from dd_lightning.lab.launch import cluster
+from dd_lightning.lab.launch.cluster import watch_run
+from dd_lightning.lab.launch.engine import NoAnswer
+from dd_lightning.lab.launch.view import View
 
 pytestmark = pytest.mark.unit
 

@@ -6,8 +6,9 @@ import json
 
 import pytest
 
-from dd_lightning.lab.launch import finish_run
-from dd_lightning.records import TapeWriter, read_tape
+from dd_lightning.lab.launch.finish import finish_run
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import TapeWriter
 
 pytestmark = pytest.mark.unit
 DIGEST = "a" * 64

@@ -14,7 +14,7 @@ from bench_overhead import (
     network,
 )
 
-from dd_lightning.lab.network import WanProfile
+from dd_lightning.lab.network.profiles import WanProfile
 
 pytestmark = pytest.mark.unit
 

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from dd_lightning.lab.chaos import NewRows
-from dd_lightning.lab.launch import FOLLOWED_LINES, Supervisor
+from dd_lightning.lab.chaos.orders import NewRows
+from dd_lightning.lab.launch.supervision import FOLLOWED_LINES, Supervisor
 
 pytestmark = pytest.mark.unit
 

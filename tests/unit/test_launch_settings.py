@@ -15,17 +15,17 @@ from lightning.fabric.plugins.precision.precision import _PRECISION_INPUT
 from lightning.pytorch.accelerators import AcceleratorRegistry
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch import (
+from dd_lightning.lab.launch.settings import (
     Experiment,
     TrainerArguments,
     check_settings,
-    check_task,
     check_trainer,
     learner_values,
     name_aim_experiment,
     trainer_parameters,
 )
-from dd_lightning.protocol import read_struct
+from dd_lightning.lab.launch.task import check_task
+from dd_lightning.protocol.read_settings import read_struct
 
 pytestmark = pytest.mark.unit
 

@@ -6,18 +6,18 @@ import signal
 
 import pytest
 
-from dd_lightning.lab.launch import (
+from dd_lightning.lab.launch import processes
+from dd_lightning.lab.launch.jobs.restarts import (
     CRASH_LOOP,
     DONE,
     GIVE_UP,
     LEFT,
     MOST_BACK_OFF_S,
     RESTART,
-    Interrupt,
-    Supervisor,
-    processes,
 )
-from dd_lightning.syncer import MOVED_CODE
+from dd_lightning.lab.launch.processes import Interrupt
+from dd_lightning.lab.launch.supervision import Supervisor
+from dd_lightning.syncer.command import MOVED_CODE
 
 pytestmark = pytest.mark.unit
 KILLED = -9

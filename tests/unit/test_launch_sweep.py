@@ -10,9 +10,11 @@ import yaml
 from hydra.core.global_hydra import GlobalHydra
 
 from dd_lightning.lab.commands import launch as app
-from dd_lightning.lab.launch import find_or_take, fingerprint, own_folder, sweep, take
-from dd_lightning.lab.report import JOB, StudyPlan, check_objective, objective_of, read_study
-from dd_lightning.records import runs_in
+from dd_lightning.lab.launch import sweep
+from dd_lightning.lab.launch.sweep import find_or_take, fingerprint, own_folder, take
+from dd_lightning.lab.report.measures import JOB, StudyPlan, check_objective, objective_of
+from dd_lightning.lab.report.study import read_study
+from dd_lightning.records.tape import runs_in
 from tests.sweeps import MadeUpRuns, stamps, summaries
 
 pytestmark = pytest.mark.unit

@@ -11,8 +11,8 @@ import sys
 import pytest
 from rich.console import Console
 
-from dd_lightning.lab.launch import TableView, View, open_view
-from dd_lightning.records import TAPE, TapeWriter
+from dd_lightning.lab.launch.view import TableView, View, open_view
+from dd_lightning.records.tape import TAPE, TapeWriter
 from dd_lightning.syncer.status import StatusReport
 from tests.scripted_core import ScriptedCore
 

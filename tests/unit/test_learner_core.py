@@ -6,18 +6,17 @@ import pytest
 import torch
 from msgspec import structs
 
-from dd_lightning.protocol import (
+from dd_lightning.protocol.config import AlgorithmConfig, SyncerConfig
+from dd_lightning.protocol.learner_core import LearnerCore
+from dd_lightning.protocol.messages import (
     HELD,
-    AlgorithmConfig,
     Applied,
     Contributed,
     Contribution,
     Fragment,
-    LearnerCore,
     Nothing,
     Payload,
     Pull,
-    SyncerConfig,
     Welcome,
 )
 

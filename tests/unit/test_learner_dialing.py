@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from dd_lightning.learner import (
+from dd_lightning.learner import comm
+from dd_lightning.learner.comm import (
     FIRST_S,
     GENEROUS_EVERY,
     LONGEST_S,
@@ -19,9 +20,9 @@ from dd_lightning.learner import (
     Delivery,
     Dialer,
     Inbox,
-    comm,
 )
-from dd_lightning.protocol import FinishNow, Fragment, Payload, Timeouts
+from dd_lightning.protocol.config import Timeouts
+from dd_lightning.protocol.messages import FinishNow, Fragment, Payload
 
 pytestmark = pytest.mark.unit
 

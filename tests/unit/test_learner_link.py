@@ -8,35 +8,37 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from dd_lightning.protocol import (
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.learner_core import JoinState
+from dd_lightning.protocol.learner_link import (
     ATTACHED,
     ENDED,
     JOINING,
     OFFLINE,
+    Deliver,
+    Fail,
+    LearnerLink,
+    Reconnect,
+    SendToSyncer,
+)
+from dd_lightning.protocol.messages import (
     Applied,
     Closed,
     Contribution,
     ContributionHeader,
-    Deliver,
-    Fail,
     Finish,
     Fragment,
     Goodbye,
     Initial,
     Join,
-    JoinState,
-    LearnerLink,
     Payload,
     Pong,
     Progress,
     Pull,
     Received,
-    Reconnect,
     Refused,
     Rejoin,
     Released,
-    SendToSyncer,
-    SyncerConfig,
     TensorInfo,
     Verdict,
     Welcome,

@@ -26,7 +26,9 @@ SETTINGS = """
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 from dd_lightning.lab.commands import launch, run
-from dd_lightning.lab.launch import check_settings, open_view, run_locally
+from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.lab.launch.view import open_view
+from dd_lightning.lab.launch.run import run_locally
 with initialize_config_module("dd_lightning.conf", version_base="1.3"):
     config = compose("config", ["experiment=demo", "chaos=kill_learner"])
 check_settings(OmegaConf.to_container(config, resolve=True))

@@ -25,10 +25,11 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from dd_lightning.algorithm import CODECS, resolve
-from dd_lightning.lab.network import BITS_PER_BYTE, SAME_REGION, WanProfile
-from dd_lightning.protocol import encode
-from dd_lightning.transport import DATA, wire_size
+from dd_lightning.algorithm.checks import CODECS, resolve
+from dd_lightning.lab.network.link import BITS_PER_BYTE
+from dd_lightning.lab.network.profiles import SAME_REGION, WanProfile
+from dd_lightning.protocol.messages import encode
+from dd_lightning.transport.frames import DATA, wire_size
 from tests.transport_samples import contribution
 from tests.virtual_links import LATE_S, Links, profile
 

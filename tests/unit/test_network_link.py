@@ -9,19 +9,16 @@ from typing import Any
 import pytest
 from validate_wan import expected_request_s
 
-from dd_lightning.lab.network import (
+from dd_lightning.lab.network.flows import Flow, Lane, capacity_bytes, chunk_bytes
+from dd_lightning.lab.network.link import (
     BITS_PER_BYTE,
-    Flow,
-    Lane,
     LinkModel,
     Serializer,
-    WanProfile,
-    capacity_bytes,
-    chunk_bytes,
+    _binomial,
     flow_rate_bit_s,
     transfer_s,
 )
-from dd_lightning.lab.network.link import _binomial
+from dd_lightning.lab.network.profiles import WanProfile
 
 pytestmark = pytest.mark.unit
 

@@ -13,9 +13,9 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint import FileSystemWriter
 
-from dd_lightning.learner import RNG_OF_RANKS, packed, restore_rng, rng_states, unpacked
 from dd_lightning.learner import checkpoints as distributed_files
 from dd_lightning.learner import checkpoints as own_checkpoint
+from dd_lightning.learner.checkpoints import RNG_OF_RANKS, packed, restore_rng, rng_states, unpacked
 
 KEY = own_checkpoint.CHECKPOINT_KEY
 pytestmark = pytest.mark.unit

@@ -11,14 +11,11 @@ import msgspec
 import pytest
 
 import dd_lightning
-from dd_lightning.algorithm import GraceEstimator, Lateness, contribution_weight
-from dd_lightning.protocol import (
-    AlgorithmConfig,
-    RoundBook,
-    Timeouts,
-    members,
-    messages,
-)
+from dd_lightning.algorithm import contribution_weight
+from dd_lightning.algorithm.grace import GraceEstimator, Lateness
+from dd_lightning.protocol import members, messages
+from dd_lightning.protocol.config import AlgorithmConfig, Timeouts
+from dd_lightning.protocol.run_state import RoundBook
 from dd_lightning.settings.yaml_files import read_yaml
 from tests.pages import DOCS, ROOT
 

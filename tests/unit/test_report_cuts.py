@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.records import Lives, Tokens
+from dd_lightning.records.lives import Lives
+from dd_lightning.records.tokens import Tokens
 
 pytestmark = pytest.mark.unit
 

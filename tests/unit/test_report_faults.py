@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from dd_lightning.lab.report import report_run
 from dd_lightning.lab.report.figures import draw_timeline
+from dd_lightning.lab.report.page import report_run
 from dd_lightning.lab.report.series import Faults, Series
 from tests.tapes import Tape, small_tape
 

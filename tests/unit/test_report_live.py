@@ -7,7 +7,7 @@ import io
 import pytest
 from rich.console import Console
 
-from dd_lightning.records import plain_line, render
+from dd_lightning.records.live import plain_line, render
 
 pytestmark = pytest.mark.unit
 STATUS = {

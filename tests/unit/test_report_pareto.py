@@ -8,8 +8,9 @@ import pytest
 import yaml
 
 from dd_lightning.cli import main
-from dd_lightning.lab.report import StudyPlan, house_style, read_study, study_report
-from dd_lightning.lab.report.study import Study
+from dd_lightning.lab.report import study_report
+from dd_lightning.lab.report.measures import StudyPlan
+from dd_lightning.lab.report.study import Study, read_study
 from dd_lightning.lab.report.study_report import (
     Point,
     costs_of,
@@ -19,6 +20,7 @@ from dd_lightning.lab.report.study_report import (
     render_study,
     study_question,
 )
+from dd_lightning.lab.report.style import house_style
 from tests.sweeps import MadeUpRuns
 
 pytestmark = pytest.mark.unit

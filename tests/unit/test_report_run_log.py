@@ -12,9 +12,16 @@ from typing import Any
 
 import pytest
 
-from dd_lightning.records import LOGGER_KINDS, RunLog, check_loggers, close_logs, write_mfu
-from dd_lightning.records.loggers import RunInfo, follow_tape
+from dd_lightning.records.loggers import (
+    LOGGER_KINDS,
+    RunInfo,
+    RunLog,
+    check_loggers,
+    close_logs,
+    follow_tape,
+)
 from dd_lightning.records.points import Point
+from dd_lightning.records.utilization import write_mfu
 from tests.records.test_running_summary import append
 from tests.tapes import Tape
 

@@ -9,7 +9,7 @@ import pytest
 from dd_lightning.lab.report.measures import StudyRun
 from dd_lightning.lab.report.series import SPANS
 from dd_lightning.lab.report.study_report import read_work
-from dd_lightning.lab.simulate import record_step
+from dd_lightning.lab.simulate.learner import record_step
 
 pytestmark = pytest.mark.unit
 NETWORK = {

@@ -10,8 +10,8 @@ import pytest
 import yaml
 
 from dd_lightning.cli import main
-from dd_lightning.lab.report import StudyPlan, read_study
 from dd_lightning.lab.report.measures import (
+    StudyPlan,
     StudyRun,
     learner_accuracy,
     loss_at_equal_tokens,
@@ -19,9 +19,10 @@ from dd_lightning.lab.report.measures import (
     seconds_to_loss,
 )
 from dd_lightning.lab.report.series import Series
-from dd_lightning.lab.report.study import Spread, cell, compare, titles
-from dd_lightning.protocol import read_struct
-from dd_lightning.records import summarize, write_summary
+from dd_lightning.lab.report.study import Spread, cell, compare, read_study, titles
+from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.records import summarize
+from dd_lightning.records.summary import write_summary
 from tests.tapes import Tape
 
 pytestmark = pytest.mark.unit

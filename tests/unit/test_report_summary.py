@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from dd_lightning.records import summarize, write_summary
+from dd_lightning.records import summarize
+from dd_lightning.records.summary import write_summary
 from tests.fleet_tapes import fleet_tape
 from tests.tapes import DIGEST, Tape, assert_valid, small_tape
 

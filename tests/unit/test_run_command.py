@@ -7,7 +7,8 @@ from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
 from dd_lightning.lab.commands.run import to_overrides
-from dd_lightning.lab.launch import check_settings, devices_of
+from dd_lightning.lab.launch.jobs.devices import devices_of
+from dd_lightning.lab.launch.settings import check_settings
 
 pytestmark = pytest.mark.unit
 

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.protocol import (
-    RunState,
-    SyncerConfig,
-    TensorInfo,
-    build_layout,
-    run_state,
-)
+from dd_lightning.protocol import run_state
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.layout import build_layout
+from dd_lightning.protocol.messages import TensorInfo
+from dd_lightning.protocol.run_state import RunState
 
 pytestmark = pytest.mark.unit
 

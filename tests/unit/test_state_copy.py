@@ -7,7 +7,8 @@ import threading
 import pytest
 import torch
 
-from dd_lightning.learner import BackgroundCopy, StateCopies, transfers
+from dd_lightning.learner import transfers
+from dd_lightning.learner.transfers import BackgroundCopy, StateCopies
 
 pytestmark = pytest.mark.unit
 

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from dd_lightning.protocol import Progress
-from dd_lightning.records import clean, plain_line, render
-from dd_lightning.records.live import LINK, TRAINING
-from dd_lightning.syncer import RATE_S, StatusReport
+from dd_lightning.protocol.messages import Progress
+from dd_lightning.records.live import LINK, TRAINING, plain_line, render
+from dd_lightning.records.tape import clean
+from dd_lightning.syncer.status import RATE_S, StatusReport
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit

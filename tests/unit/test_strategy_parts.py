@@ -18,29 +18,24 @@ from lightning.pytorch.strategies.launchers import (
 )
 from torch import nn
 
-from dd_lightning.learner import (
-    CommThread,
-    DecoupledDiLoCoStrategy,
-    ModelValues,
-    StepClock,
-    StepCounter,
-    TokenCounter,
-    comm,
-    identify,
-    sampler_kwargs,
-)
-from dd_lightning.protocol import (
-    AlgorithmConfig,
+from dd_lightning.learner import comm
+from dd_lightning.learner.comm import CommThread
+from dd_lightning.learner.counting import StepClock, StepCounter, TokenCounter
+from dd_lightning.learner.data.samplers import sampler_kwargs
+from dd_lightning.learner.options import identify
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.learner.values import ModelValues
+from dd_lightning.protocol.config import AlgorithmConfig, Timeouts
+from dd_lightning.protocol.layout import build_layout
+from dd_lightning.protocol.learner_link import LearnerLink
+from dd_lightning.protocol.messages import (
     Contribution,
     ContributionHeader,
     Initial,
     Join,
-    LearnerLink,
     TensorInfo,
-    Timeouts,
-    build_layout,
 )
-from dd_lightning.transport import PayloadCodec, encode_values
+from dd_lightning.transport.payload import PayloadCodec, encode_values
 
 pytestmark = pytest.mark.unit
 ADDRESS = "tcp://127.0.0.1:29400"

@@ -13,16 +13,11 @@ import numpy as np
 import pytest
 import torch
 
-from dd_lightning.protocol import Merge, WriteCheckpoint
-from dd_lightning.syncer import (
-    BackgroundCheckpointIO,
-    CheckpointWriter,
-    Disk,
-    RoundStream,
-    Unwritten,
-    list_checkpoints,
-    make_trainer,
-)
+from dd_lightning.protocol.actions import Merge, WriteCheckpoint
+from dd_lightning.syncer.checkpoints import BackgroundCheckpointIO, CheckpointWriter, Unwritten
+from dd_lightning.syncer.folder import Disk, list_checkpoints
+from dd_lightning.syncer.module import RoundStream
+from dd_lightning.syncer.run import make_trainer
 from dd_lightning.theta import parameters_sha256, read_checkpoint, stored_extra
 from tests.file_limits import limiter
 from tests.syncer_jobs import config_of, contribution, job, layout_of, module_of, values_of

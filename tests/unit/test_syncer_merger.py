@@ -9,10 +9,13 @@ import numpy as np
 import pytest
 import torch
 
-from dd_lightning.algorithm import PIECE, BFloat16Codec
-from dd_lightning.protocol import Contribution, SyncerConfig, TensorInfo, build_layout, checksum
-from dd_lightning.syncer import Merger, SyncerModule
-from dd_lightning.transport import PayloadCodec
+from dd_lightning.algorithm.codecs import BFloat16Codec
+from dd_lightning.algorithm.sums import PIECE
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.layout import build_layout
+from dd_lightning.protocol.messages import Contribution, TensorInfo, checksum
+from dd_lightning.syncer.module import Merger, SyncerModule
+from dd_lightning.transport.payload import PayloadCodec
 from tests.syncer_jobs import (
     config_of,
     contribution,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.protocol import Answer, Query
-from dd_lightning.syncer import FRESH_S, MOST_A_SECOND, MOST_SESSIONS, Operators
+from dd_lightning.protocol.messages import Answer, Query
+from dd_lightning.syncer.status import FRESH_S, MOST_A_SECOND, MOST_SESSIONS, Operators
 
 pytestmark = pytest.mark.unit
 

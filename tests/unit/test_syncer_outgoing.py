@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from dd_lightning.protocol import Fragment
-from dd_lightning.syncer import SendQueue
-from dd_lightning.transport import encode_values
+from dd_lightning.protocol.messages import Fragment
+from dd_lightning.syncer.fragments import SendQueue
+from dd_lightning.transport.payload import encode_values
 
 pytestmark = pytest.mark.unit
 

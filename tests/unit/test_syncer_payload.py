@@ -6,8 +6,8 @@ import msgspec
 import pytest
 import torch
 
-from dd_lightning.algorithm import BFloat16Codec
-from dd_lightning.transport import PayloadCodec, PayloadError, encode_values, require_finite
+from dd_lightning.algorithm.codecs import BFloat16Codec
+from dd_lightning.transport.payload import PayloadCodec, PayloadError, encode_values, require_finite
 from tests.syncer_jobs import TENSORS, config_of, encode, layout_of, values_of
 
 pytestmark = pytest.mark.unit

@@ -6,10 +6,16 @@ import types
 
 import pytest
 
-from dd_lightning.protocol import Cuts, Done, Goodbye, SyncerConfig
-from dd_lightning.records import TapeWriter
-from dd_lightning.syncer import RoundStream, SyncerRuntime, SyncerServer, TapeFeed
-from dd_lightning.transport import Arrival
+from dd_lightning.protocol.actions import Done
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.cuts import Cuts
+from dd_lightning.protocol.messages import Goodbye
+from dd_lightning.records.tape import TapeWriter
+from dd_lightning.syncer.module import RoundStream
+from dd_lightning.syncer.runtime import SyncerRuntime
+from dd_lightning.syncer.server import SyncerServer
+from dd_lightning.syncer.status import TapeFeed
+from dd_lightning.transport.frames import Arrival
 
 pytestmark = pytest.mark.unit
 SLOW_S = 6.0  # that the core takes for each message here

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.records import TAPE
-from dd_lightning.syncer import RunLock, Started, load_config, parse
+from dd_lightning.records.tape import TAPE
+from dd_lightning.syncer.folder import RunLock, Started
+from dd_lightning.syncer.settings import load_config, parse
 
 pytestmark = pytest.mark.unit
 

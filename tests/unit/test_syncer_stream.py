@@ -6,7 +6,8 @@ import threading
 
 import pytest
 
-from dd_lightning.syncer import RoundStream, make_trainer
+from dd_lightning.syncer.module import RoundStream
+from dd_lightning.syncer.run import make_trainer
 from tests.syncer_jobs import config_of, contribution, job, layout_of, module_of, values_of
 
 pytestmark = pytest.mark.unit

@@ -6,8 +6,9 @@ import json
 
 import pytest
 
-from dd_lightning.records import TapeWriter, read_tape
-from dd_lightning.syncer import StatusFile, TapeFeed, UnknownPeers, without_paths
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import TapeWriter
+from dd_lightning.syncer.status import StatusFile, TapeFeed, UnknownPeers, without_paths
 
 pytestmark = pytest.mark.unit
 

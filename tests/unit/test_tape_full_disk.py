@@ -7,8 +7,9 @@ import logging
 
 import pytest
 
-from dd_lightning.records import TapeError, TapeWriter, last_second, read_tape
-from dd_lightning.syncer import StatusFile, TapeFeed
+from dd_lightning.records import TapeError, read_tape
+from dd_lightning.records.tape import TapeWriter, last_second
+from dd_lightning.syncer.status import StatusFile, TapeFeed
 from tests.file_limits import limiter
 
 pytestmark = pytest.mark.unit

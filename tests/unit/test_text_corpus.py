@@ -12,12 +12,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dd_lightning.tasks.data import npm, read_manifest
-from dd_lightning.tasks.text import TextData
+from dd_lightning.tasks.data import npm
+from dd_lightning.tasks.data.shards import read_manifest
 from dd_lightning.tasks.text.corpus import Document, is_validation, unique
 from dd_lightning.tasks.text.datamodule import read_sequences
 from dd_lightning.tasks.text.docstrings import docs_documents
-from dd_lightning.tasks.text.prepare import read_data
+from dd_lightning.tasks.text.prepare import TextData, read_data
 from dd_lightning.tasks.text.sequences import cut
 from dd_lightning.tasks.text.sotu import read_archive, sotu_documents
 

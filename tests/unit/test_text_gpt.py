@@ -8,8 +8,9 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from dd_lightning.tasks.text import GPT, GPTConfig
+from dd_lightning.tasks.text import GPT
 from dd_lightning.tasks.text.gpt import apply_rope, rope_tables
+from dd_lightning.tasks.text.settings import GPTConfig
 
 pytestmark = pytest.mark.unit
 TINY = {"vocabulary": 32, "max_length": 12, "width": 16, "depth": 2, "heads": 2}

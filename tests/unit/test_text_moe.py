@@ -9,9 +9,10 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from dd_lightning.tasks.text import GPT, GPTConfig, GPTModule, MoEConfig, MoEModule
+from dd_lightning.tasks.text import GPT, GPTModule, MoEModule
 from dd_lightning.tasks.text.moe import MoEMLP, Routing, balance_loss, route
 from dd_lightning.tasks.text.moe_module import counts_of, expert_shares
+from dd_lightning.tasks.text.settings import GPTConfig, MoEConfig
 from tests.trainers import QUIET
 
 pytestmark = pytest.mark.unit

@@ -17,10 +17,11 @@ import pytest
 import torch
 from tokenizers import Tokenizer
 
-from dd_lightning.tasks.data import read_manifest
-from dd_lightning.tasks.text import GPTModule, TextData, TextDataModule
+from dd_lightning.tasks.data.shards import read_manifest
+from dd_lightning.tasks.text import GPTModule, TextDataModule
 from dd_lightning.tasks.text import tokenizer as tokenizer_module
 from dd_lightning.tasks.text.corpus import by_digest, is_validation
+from dd_lightning.tasks.text.prepare import TextData
 from dd_lightning.tasks.text.tokenizer import FILE, BytePairTokenizer, token_bytes
 
 pytestmark = pytest.mark.unit

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from dd_lightning.learner import StepCounter, TokenCounter
+from dd_lightning.learner.counting import StepCounter, TokenCounter
 from dd_lightning.learner.transfers import Packing, accelerator_of, in_pieces
 
 pytestmark = pytest.mark.unit

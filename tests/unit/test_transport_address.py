@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.transport import (
+from dd_lightning.transport.addresses import (
     Address,
     Ports,
     is_loopback,

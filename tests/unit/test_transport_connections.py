@@ -7,7 +7,8 @@ import socket
 import pytest
 from zmq import Event
 
-from dd_lightning.transport import OTHER_MECHANISM, WRONG_KEY, Connections
+from dd_lightning.transport.frames import OTHER_MECHANISM, WRONG_KEY
+from dd_lightning.transport.syncer_channel import Connections
 
 pytestmark = pytest.mark.unit
 FAILURES = {

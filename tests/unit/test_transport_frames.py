@@ -9,8 +9,10 @@ import zlib
 import pytest
 import zmq
 
-from dd_lightning.protocol import Progress, checksum, decode_at_syncer, encode, messages, seal
-from dd_lightning.transport import CONTROL, DATA, frames
+from dd_lightning.protocol import messages
+from dd_lightning.protocol.messages import Progress, checksum, decode_at_syncer, encode, seal
+from dd_lightning.transport import frames
+from dd_lightning.transport.frames import CONTROL, DATA
 from tests.transport_samples import contribution, describe, from_learner, from_syncer, goodbye
 
 pytestmark = pytest.mark.unit

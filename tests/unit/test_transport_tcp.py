@@ -11,7 +11,8 @@ from statistics import fmean
 
 import pytest
 
-from dd_lightning.transport import Pace, TcpInfo, tcp
+from dd_lightning.transport import tcp
+from dd_lightning.transport.tcp import Pace, TcpInfo
 
 pytestmark = pytest.mark.unit
 ROUND_TRIP_S, TICK_S, CONNECTIONS, PACKET_BYTES = 0.15, 0.002, 4, 100

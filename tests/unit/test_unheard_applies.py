@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.protocol import Applied, UnacknowledgedApplies
+from dd_lightning.protocol.learner_link import UnacknowledgedApplies
+from dd_lightning.protocol.messages import Applied
 from tests.fleet import Fleet
 from tests.fleet_learner import Spec
 

@@ -7,15 +7,10 @@ import signal
 
 import pytest
 
-from dd_lightning.lab.launch import JoinLeaveSchedule, Move
-from dd_lightning.lab.simulate import (
-    Actor,
-    VirtualChildren,
-    VirtualDisk,
-    VirtualProcess,
-    VirtualTime,
-)
-from dd_lightning.transport import SILENCE_S, Disconnected
+from dd_lightning.lab.launch.simulated import JoinLeaveSchedule, Move
+from dd_lightning.lab.simulate.processes import VirtualChildren, VirtualDisk, VirtualProcess
+from dd_lightning.lab.simulate.time import Actor, VirtualTime
+from dd_lightning.transport.frames import SILENCE_S, Disconnected
 from tests.unit.test_virtual_time import SIMULATE
 from tests.virtual_links import Links, profile
 

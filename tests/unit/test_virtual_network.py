@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.lab.network import SOCKET_BUFFER_BYTES, LinkModel, WanProfile
-from dd_lightning.lab.simulate import CHANNEL_ROUND_TRIPS
-from dd_lightning.learner import Bounds
-from dd_lightning.protocol import checksum
-from dd_lightning.transport import Arrival, Disconnected, Malformed
+from dd_lightning.lab.network.link import LinkModel
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.lab.network.proxy import SOCKET_BUFFER_BYTES
+from dd_lightning.lab.simulate.network import CHANNEL_ROUND_TRIPS
+from dd_lightning.learner.comm import Bounds
+from dd_lightning.protocol.messages import checksum
+from dd_lightning.transport.frames import Arrival, Disconnected, Malformed
 from tests.transport_samples import fragment
 from tests.virtual_links import PROGRESS, SILENCE_S, Links, arrivals, profile
 

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 import torch
 
-from dd_lightning.lab.launch import StepTimes
-from dd_lightning.lab.simulate import (
+from dd_lightning.lab.launch.simulated import StepTimes
+from dd_lightning.lab.simulate.time import (
     BOUNDARIES_LAST,
     MESSAGES_FIRST,
     SYNCER_NEXT,

@@ -15,10 +15,13 @@ import torch
 import webdataset as wds
 from PIL import Image, ImageFont
 
-from dd_lightning.tasks.data import NpmPackage, npm, read_manifest
-from dd_lightning.tasks.vision import VisionData, digits, openmoji
+from dd_lightning.tasks.data import npm
+from dd_lightning.tasks.data.npm import NpmPackage
+from dd_lightning.tasks.data.shards import read_manifest
+from dd_lightning.tasks.vision import digits, openmoji
 from dd_lightning.tasks.vision.datamodule import read_pictures
 from dd_lightning.tasks.vision.pictures import decode, is_validation, picture, unique
+from dd_lightning.tasks.vision.prepare import VisionData
 from tests.pictures import NAMES, write_pictures
 
 pytestmark = pytest.mark.unit

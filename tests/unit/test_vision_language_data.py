@@ -8,12 +8,13 @@ import emoji
 import pytest
 from PIL import Image, ImageFont
 
-from dd_lightning.tasks.data import read_manifest
+from dd_lightning.tasks.data.shards import read_manifest
 from dd_lightning.tasks.vision import openmoji
 from dd_lightning.tasks.vision.pictures import picture
-from dd_lightning.tasks.vision_language import Tokenizer, VisionLanguageData, sources
+from dd_lightning.tasks.vision_language import sources
 from dd_lightning.tasks.vision_language.datamodule import read_named
-from dd_lightning.tasks.vision_language.prepare import unique
+from dd_lightning.tasks.vision_language.names import Tokenizer
+from dd_lightning.tasks.vision_language.prepare import VisionLanguageData, unique
 from tests.named_pictures import NAMES, write_named
 
 pytestmark = pytest.mark.unit

@@ -10,8 +10,9 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from dd_lightning.tasks.vision import ResNetConfig, VisionDataModule, VisionModule, ViTConfig
+from dd_lightning.tasks.vision import VisionDataModule, VisionModule
 from dd_lightning.tasks.vision.networks import build_network
+from dd_lightning.tasks.vision.settings import ResNetConfig, ViTConfig
 from tests.pictures import write_pictures
 from tests.trainers import QUIET
 

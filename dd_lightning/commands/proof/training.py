@@ -30,8 +30,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, IterableDataset
 
 from dd_lightning.algorithm import MuonWithAdamW
-from dd_lightning.learner import DecoupledDiLoCoStrategy
 from dd_lightning.learner.shards import local_part
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.own_trainer import own_trainer
 from dd_lightning.scheduler import RETURNS
 

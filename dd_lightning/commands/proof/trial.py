@@ -24,7 +24,7 @@ from dd_lightning.commands.proof.training import EXACT_EVERY, WIDTH, Case, Recor
 from dd_lightning.commands.proof.verdict import MACHINES_FAULT
 from dd_lightning.errors import ExitCode
 from dd_lightning.syncer.command import main as run_syncer
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 
 FORKS = multiprocessing.get_context("fork")
 PR_SET_PDEATHSIG = 1

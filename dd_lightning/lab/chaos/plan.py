@@ -18,7 +18,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.lab.chaos.faults import (
     BY_PROXY,
     KINDS,
@@ -27,8 +27,8 @@ from dd_lightning.lab.chaos.faults import (
     read_kind,
     read_target,
 )
-from dd_lightning.protocol import check_keys, read_struct
-from dd_lightning.syncer import list_checkpoints
+from dd_lightning.protocol.read_settings import check_keys, read_struct
+from dd_lightning.syncer.folder import list_checkpoints
 
 Positive = Annotated[float, Meta(gt=0)]
 

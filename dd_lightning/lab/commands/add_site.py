@@ -6,7 +6,7 @@ Example:
 
 from __future__ import annotations
 
-from dd_lightning.commands import OneLineParser
+from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.files import local_path
 from dd_lightning.lab.launch.configuration.site_settings import parse_entry
 from dd_lightning.lab.sites.home import add_site

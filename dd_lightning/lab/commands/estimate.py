@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.commands.estimate_flags import make_parser
 from dd_lightning.lab.commands.estimate_model import (
@@ -48,20 +48,16 @@ from dd_lightning.lab.launch.configuration.command_line import (
 )
 from dd_lightning.lab.launch.configuration.site_settings import sites_of, with_sites
 from dd_lightning.lab.launch.settings import NO_NETWORK, check_settings, is_data_parallel
-from dd_lightning.lab.network import WanProfile
+from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.report.stored_settings import is_below
-from dd_lightning.lab.simulate import (
-    DEFAULT_MEMORY_BYTES,
-    USUAL_TENSORS,
-    Estimate,
-    FleetParameters,
-    estimate_run,
-    simulate_fleet,
-)
-from dd_lightning.lab.simulate.estimate import Machine
+from dd_lightning.lab.simulate.estimate import USUAL_TENSORS, Estimate, Machine, estimate_run
+from dd_lightning.lab.simulate.estimate_defaults import DEFAULT_MEMORY_BYTES
 from dd_lightning.lab.simulate.estimate_plan import Plan, Planner, Run
+from dd_lightning.lab.simulate.goodput import FleetParameters, simulate_fleet
 from dd_lightning.learner.process.machine import CPUS_PER_GPU, codec_threads, node_memory
-from dd_lightning.protocol import SyncerConfig, TensorInfo, build_layout
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.layout import build_layout
+from dd_lightning.protocol.messages import TensorInfo
 from dd_lightning.protocol.saving.checkpoint_interval import (
     BYTES_A_PARAMETER,
     checkpoint_interval_s,
@@ -290,7 +286,7 @@ class _Question:
 
     def _merge_s(self, config: SyncerConfig) -> float:
         """Time a merge on this machine, once for each kind of run that a plan tries."""
-        from dd_lightning.lab.simulate import measure_merge_s
+        from dd_lightning.lab.simulate.merge_time import measure_merge_s
 
         if (kind := (config.algorithm.fragments, config.learners)) not in self._measured_s:
             shape = (math.ceil(self.parameters / USUAL_TENSORS),)

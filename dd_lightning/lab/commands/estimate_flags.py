@@ -11,8 +11,8 @@ import argparse
 
 from dd_lightning.commands.parsing import OneLineParser, amount, count
 from dd_lightning.lab.launch.configuration.site_settings import MONEY
-from dd_lightning.lab.simulate import FleetParameters
 from dd_lightning.lab.simulate.estimate_defaults import BATCH_TOKENS, DEFAULT_MEMORY_BYTES, MFU
+from dd_lightning.lab.simulate.goodput import FleetParameters
 
 
 def money(text: str) -> float:

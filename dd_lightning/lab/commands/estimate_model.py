@@ -11,7 +11,7 @@ from typing import Any
 from dd_lightning.lab.launch.configuration.syncer_settings import value_at
 from dd_lightning.lab.simulate.estimate_defaults import BATCH_TOKENS
 from dd_lightning.lab.simulate.estimate_plan import Workload
-from dd_lightning.protocol import TensorInfo
+from dd_lightning.protocol.messages import TensorInfo
 
 BATCH = ("task.data.batch_size", "task.data.sequence_length", "trainer.accumulate_grad_batches")
 FLOP_A_TOKEN = 6  # of a dense language model, for each parameter, forward and backward
@@ -24,7 +24,8 @@ UNCOUNTED = (
 
 def trained_tensors(values: Mapping[str, Any]) -> list[TensorInfo]:
     """Return the tensors that the task trains. Only these travel."""
-    from dd_lightning.algorithm import embedding_names, head_names  # imports torch
+    from dd_lightning.algorithm import head_names  # imports torch
+    from dd_lightning.algorithm.fragments import embedding_names
 
     module = _shapes(values)
     kinds = dict.fromkeys(head_names(module), "head")
@@ -110,7 +111,7 @@ def _count(values: Mapping[str, Any]) -> Workload:
 
 def _shapes(values: Mapping[str, Any]) -> Any:
     """Build the task's module, on the meta device if it supports that."""
-    from dd_lightning.lab.launch import build_module
+    from dd_lightning.lab.launch.task import build_module
 
     module = build_module(values)
     getattr(module, "configure_shapes", module.configure_model)()  # where layers are made late

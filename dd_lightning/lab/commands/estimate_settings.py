@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.commands.estimate_model import BATCH, Workloads
 from dd_lightning.lab.commands.estimate_places import Places, places_of, region_of
@@ -23,7 +23,7 @@ from dd_lightning.lab.launch.configuration.site_settings import (
 )
 from dd_lightning.lab.launch.configuration.syncer_settings import value_at
 from dd_lightning.lab.launch.settings import Settings, learner_values
-from dd_lightning.lab.network import WanProfile
+from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.report.stored_settings import flatten, is_below, name_of
 from dd_lightning.lab.simulate.estimate import Machine
 from dd_lightning.lab.simulate.estimate_plan import Candidate

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dd_lightning.lab.simulate import Estimate
+from dd_lightning.lab.simulate.estimate import Estimate
 from dd_lightning.lab.simulate.estimate_plan import (
     LEAST_FREE,
     TWO_BITS,

@@ -14,7 +14,7 @@ import logging
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.commands import OneLineParser
+from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import report_error
 
 # The accuracy of simple methods on the data of task=vision, measured over five folds.
@@ -62,7 +62,7 @@ def table(answers: dict[str, Any]) -> str:
 def main(argv: list[str] | None = None) -> int:
     """Evaluate the model and print its metrics. A wrong setting gives exit code 2."""
     arguments = parse(argv)  # before torch is imported
-    from dd_lightning.lab.launch import load_trained, untrained
+    from dd_lightning.lab.launch.task import load_trained, untrained
     from dd_lightning.lab.launch.training.other_data import on_other_data
 
     logging.getLogger("lightning.pytorch.utilities.rank_zero").setLevel(logging.WARNING)

@@ -17,22 +17,24 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.commands import OneLineParser, integers
+from dd_lightning.commands.parsing import OneLineParser, integers
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.simulate import (
-    CHIPS,
+from dd_lightning.lab.simulate.goodput import (
     ExponentiatedWeibull,
     FailureTrace,
     FleetParameters,
     FleetRow,
     RoundRules,
+    simulate_fleet,
+)
+from dd_lightning.lab.simulate.goodput_paper import (
+    CHIPS,
     data_parallel_slowdown,
     errors,
     other_results,
     paper_rows,
     paper_value,
     read_capacity,
-    simulate_fleet,
     wall_time,
 )
 

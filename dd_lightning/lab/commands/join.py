@@ -20,8 +20,8 @@ from pathlib import Path
 
 import msgspec
 
-from dd_lightning.algorithm import refuse
-from dd_lightning.commands import OneLineParser
+from dd_lightning.algorithm.checks import refuse
+from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import ExitCode, SettingError, report_error
 from dd_lightning.files import local_path
 from dd_lightning.lab.launch.configuration.site_settings import parse_entry

@@ -36,40 +36,29 @@ from dd_lightning.errors import (
 from dd_lightning.extras import missing_extra
 from dd_lightning.lab.commands.shared_flags import as_settings
 from dd_lightning.lab.hydra_files import lazy_help_allowed, mask_hydra_records, use_our_yaml_reader
-from dd_lightning.lab.launch import (
-    CONFIG,
-    RUNNING,
-    ChildFailed,
-    NoAnswer,
-    Outcome,
-    Settings,
-    changes_in,
+from dd_lightning.lab.launch import sweep
+from dd_lightning.lab.launch.cluster import RUNNING, engine_of, submit_run, watch_run
+from dd_lightning.lab.launch.configuration.command_line import (
     check_command_line,
+    check_learners,
     check_run_folder,
-    check_settings,
-    close_fork_server,
-    engine_of,
-    is_data_parallel,
-    leave_at_once,
-    name_aim_experiment,
-    open_view,
-    read_run,
-    result_lines,
-    run_locally,
-    store_changes,
-    submit_run,
-    sweep,
-    watch_run,
-    without_effect,
+    with_open_keys,
 )
-from dd_lightning.lab.launch.configuration.command_line import check_learners, with_open_keys
 from dd_lightning.lab.launch.configuration.library_logs import quiet_libraries
 from dd_lightning.lab.launch.configuration.refusals import check_flags, check_headers, one_line
 from dd_lightning.lab.launch.configuration.site_ranks import values_of, with_kept_ranks
 from dd_lightning.lab.launch.configuration.site_settings import SITES, with_sites
+from dd_lightning.lab.launch.engine import NoAnswer
 from dd_lightning.lab.launch.jobs.devices import take_gpu_for_job
 from dd_lightning.lab.launch.jobs.syncers import make_folders
-from dd_lightning.lab.launch.resuming.extension import refuse_unknown, take_changes
+from dd_lightning.lab.launch.processes import leave_at_once
+from dd_lightning.lab.launch.resuming.extension import (
+    changes_in,
+    refuse_unknown,
+    store_changes,
+    take_changes,
+    without_effect,
+)
 from dd_lightning.lab.launch.resuming.own_code import MOST_MODULES, own_code, partly_read
 from dd_lightning.lab.launch.resuming.resumed_changes import (
     check_changed_task,
@@ -78,22 +67,33 @@ from dd_lightning.lab.launch.resuming.resumed_changes import (
     record,
 )
 from dd_lightning.lab.launch.resuming.takeover import follow_mirror, provide_key, take_over
+from dd_lightning.lab.launch.run import Outcome, run_locally
 from dd_lightning.lab.launch.run_files import claim_folder
-from dd_lightning.lab.launch.settings import with_order
+from dd_lightning.lab.launch.settings import (
+    Settings,
+    check_settings,
+    is_data_parallel,
+    name_aim_experiment,
+    with_order,
+)
+from dd_lightning.lab.launch.starter import CONFIG, ChildFailed, close_fork_server
+from dd_lightning.lab.launch.sweep import read_run
 from dd_lightning.lab.launch.view import (
     SHOWS_DETAILS,
     View,
     last_line,
     next_lines,
+    open_view,
+    result_lines,
     setting_as_typed,
 )
-from dd_lightning.lab.report import JOB, StudyPlan, check_objective, objective_of
 from dd_lightning.lab.report.aim_view import with_choices
 from dd_lightning.lab.report.code_versions import record_code
+from dd_lightning.lab.report.measures import JOB, StudyPlan, check_objective, objective_of
 from dd_lightning.lab.report.stored_settings import only_draws
-from dd_lightning.protocol import read_struct
-from dd_lightning.records import TAPE
+from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.records.loggers import archive_aim_run
+from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import RunLock
@@ -417,8 +417,9 @@ def _execute(settings: Settings, folder: Path) -> Outcome:
             print(about_gpu, flush=True)
     import torch
 
-    from dd_lightning.lab.launch import check_task
-    from dd_lightning.lab.simulate import DataParallelRun, SimulatedRun
+    from dd_lightning.lab.launch.task import check_task
+    from dd_lightning.lab.simulate.data_parallel import DataParallelRun
+    from dd_lightning.lab.simulate.run import SimulatedRun
 
     # sums depend on the number of threads: the same on every machine
     torch.set_num_threads(settings.launcher.threads_per_process)

@@ -24,15 +24,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.algorithm import MERGE_RULES
-from dd_lightning.commands import OneLineParser
+from dd_lightning.algorithm.checks import MERGE_RULES
+from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.records import read_tape
 from dd_lightning.records.whole_run import other_syncers
 from dd_lightning.settings.masking import is_record_of
 from dd_lightning.settings.yaml_files import read_stored
-from dd_lightning.transport import each_syncer
-from dd_lightning.transport.addresses import whole_run
+from dd_lightning.transport.addresses import each_syncer, whole_run
 from dd_lightning.version import __version__
 
 TAPE = "tape.jsonl"
@@ -45,7 +44,8 @@ EARLIER = (
 def main(argv: list[str] | None = None) -> int:
     """Replay and print; raises ValueError where the tape cannot be replayed."""
     arguments = _parser().parse_args(argv)  # before torch is imported
-    from dd_lightning.lab.simulate import MERGE, OUTER, QUORUM, CannotReplay, read_outer, read_set
+    from dd_lightning.lab.simulate.replay_script import CannotReplay
+    from dd_lightning.lab.simulate.what_if import MERGE, OUTER, QUORUM, read_outer, read_set
 
     tape = arguments.tape
     if tape.is_dir():
@@ -89,9 +89,11 @@ def _earlier_release(tape: Path) -> str | None:
 def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
     import torch
 
-    from dd_lightning.lab.launch import check_settings
-    from dd_lightning.lab.simulate import Replay, Script, what_if_settings
-    from dd_lightning.lab.simulate import run_what_if as run_what_if
+    from dd_lightning.lab.launch.settings import check_settings
+    from dd_lightning.lab.simulate.replay import Replay
+    from dd_lightning.lab.simulate.replay_script import Script
+    from dd_lightning.lab.simulate.what_if import run_what_if as run_what_if
+    from dd_lightning.lab.simulate.what_if import what_if_settings
 
     for name in ("lightning.pytorch.utilities.rank_zero", "lightning.fabric.utilities.seed"):
         logging.getLogger(name).setLevel(logging.ERROR)
@@ -125,8 +127,8 @@ def _with_folders(config: dict[str, Any], file: Path) -> dict[str, Any]:
     """The tape's configuration, which names no folders or secrets; the run's own if that fits."""
 
     from dd_lightning.protocol.config import IF_NOT_STORED
-    from dd_lightning.syncer import without_paths
     from dd_lightning.syncer.mirror_seal import RECOVERY_KEY, code_in
+    from dd_lightning.syncer.status import without_paths
 
     known = read_stored(file) if file.is_file() else None
     is_mirrored = (file.parent / RECOVERY_KEY).exists()  # so others may have written the tape

@@ -20,14 +20,14 @@ from rich.console import Console
 from rich.table import Column, Table
 from rich.text import Text
 
-from dd_lightning.commands import OneLineParser
+from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.host.users import writing_privately
-from dd_lightning.lab.report import JOB, StudyPlan, report_run
-from dd_lightning.lab.report.page import is_reported
+from dd_lightning.lab.report.measures import JOB, StudyPlan
+from dd_lightning.lab.report.page import is_reported, report_run
 from dd_lightning.lab.report.stored_settings import name_of, only_draws, typed_value
-from dd_lightning.protocol import check_keys
-from dd_lightning.records import PAGE, SUMMARY, runs_in
+from dd_lightning.protocol.read_settings import check_keys
+from dd_lightning.records.tape import PAGE, SUMMARY, runs_in
 
 if TYPE_CHECKING:
     from dd_lightning.lab.report.study_report import StudyReport
@@ -110,7 +110,8 @@ def main(argv: list[str]) -> int:
             print(f"{page}: {summary['status']}, validation loss {measured}")
     study = None
     if is_sweep and (len(runs) > 1 or changes or not arguments.json):  # one run's JSON is flat
-        from dd_lightning.lab.report import OVERRIDES, recorded_overrides, report_study  # pandas
+        from dd_lightning.lab.report.study import OVERRIDES, recorded_overrides
+        from dd_lightning.lab.report.study_report import report_study  # pandas
 
         if all(recorded_overrides(run) is not None for run in runs):
             with writing_privately(arguments.folder):

@@ -15,7 +15,7 @@ import itertools
 import re
 from collections.abc import Sequence
 
-from dd_lightning.commands import OneLineParser
+from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.host.cores import usable_cores
 from dd_lightning.lab.commands import launch

@@ -18,7 +18,7 @@ from typing import Any
 
 from msgspec import structs
 
-from dd_lightning.commands import Asker
+from dd_lightning.commands.status import Asker
 from dd_lightning.lab.launch.clusters.syncer_job import about_syncer_job
 from dd_lightning.lab.launch.engine import Engine, NoAnswer, RunProcesses, failed_jobs, forget_jobs
 from dd_lightning.lab.launch.jobs.logs import failure_reason
@@ -30,7 +30,7 @@ from dd_lightning.lab.launch.starter import ProcessStarter, write_configs
 from dd_lightning.lab.launch.supervision import SYNCER, learner_role
 from dd_lightning.lab.launch.sweep import read_status
 from dd_lightning.lab.launch.view import View
-from dd_lightning.records import SUMMARY, TAPE
+from dd_lightning.records.tape import SUMMARY, TAPE
 
 RUNNING = "running"  # an outcome: the launcher has left, the run goes on
 WATCH_S = 0.1

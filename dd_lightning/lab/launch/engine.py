@@ -14,7 +14,7 @@ from dd_lightning.lab.launch.jobs.syncers import syncer_arguments
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import CONFIG, KEYS
 from dd_lightning.lab.launch.supervision import FINISHED_CODE, LEFT_CODE, SYNCER
-from dd_lightning.transport import LEARNER
+from dd_lightning.transport.keys import LEARNER
 
 DEVICES = "DD_DEVICES"  # the GPUs that an engine has booked for a learner: a rank for each
 JOBS = "jobs"  # folder of the run: each job but the head's has a file for its last exit code

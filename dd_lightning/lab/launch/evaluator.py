@@ -30,12 +30,12 @@ from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.task import task_validation
 from dd_lightning.lab.launch.training.task_trainer import is_built_in
 from dd_lightning.lab.launch.training.validation import VALIDATION_LOSS, loss_name
-from dd_lightning.protocol import Extra
-from dd_lightning.records import EVALUATIONS, TapeWriter, read_evaluations
+from dd_lightning.protocol.messages import Extra
 from dd_lightning.records.quality import EXAMPLES
+from dd_lightning.records.tape import EVALUATIONS, TapeWriter, read_evaluations
 from dd_lightning.settings.masking import mask_output
-from dd_lightning.syncer import list_checkpoints
 from dd_lightning.syncer.best import kept_if_best
+from dd_lightning.syncer.folder import list_checkpoints
 from dd_lightning.syncer.parts import common_files
 from dd_lightning.syncer.shards.older_runs import is_older
 from dd_lightning.theta import load_theta, put_together, read_checkpoint

@@ -15,19 +15,14 @@ from typing import Any
 import yaml
 
 from dd_lightning.lab.launch.starter import CONFIG
-from dd_lightning.lab.report import report_run
-from dd_lightning.records import (
-    FIGURES,
-    SUMMARY,
-    TAPE,
-    TapeWriter,
-    close_logs,
-    write_summary,
-)
-from dd_lightning.records.loggers import follow_tape
+from dd_lightning.lab.report.page import report_run
+from dd_lightning.records.loggers import close_logs, follow_tape
 from dd_lightning.records.running_summary import read_record, read_results
+from dd_lightning.records.summary import write_summary
+from dd_lightning.records.tape import FIGURES, SUMMARY, TAPE, TapeWriter
 from dd_lightning.records.whole_run import is_one_syncer, other_syncers, whole_summary
-from dd_lightning.syncer import read_started, without_paths
+from dd_lightning.syncer.folder import read_started
+from dd_lightning.syncer.status import without_paths
 
 log = logging.getLogger(__name__)
 LOGGERS_S = 60.0  # for all loggers together; what is left then is given up, with a warning

@@ -34,7 +34,7 @@ from dd_lightning.lab.launch.supervision import (
 )
 from dd_lightning.lab.launch.sweep import read_run, read_status
 from dd_lightning.lab.launch.view import View
-from dd_lightning.records import TAPE
+from dd_lightning.records.tape import TAPE
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.settings.masking import mask_output
 

@@ -54,12 +54,13 @@ from dd_lightning.lab.launch.task import (
 from dd_lightning.lab.launch.training.data_slots import SlotData
 from dd_lightning.lab.launch.training.task_cautions import TaskCautions, learner_cautions
 from dd_lightning.lab.launch.training.task_trainer import is_plain, task_trainer
-from dd_lightning.learner import DecoupledDiLoCoStrategy, Runtime, newest_whole
-from dd_lightning.learner.checkpoints import remove, remove_unfinished
+from dd_lightning.learner.checkpoints import newest_whole, remove, remove_unfinished
+from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.process.machine import STATE_BYTES
 from dd_lightning.learner.process.stopping import Terminated
-from dd_lightning.protocol import read_struct
-from dd_lightning.records import ACCOUNT
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.records.data_account import ACCOUNT
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.settings.masking import mask_output
 

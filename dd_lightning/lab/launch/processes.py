@@ -22,7 +22,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn, Self, TextIO
 
-from dd_lightning.commands import THREAD_VARIABLES
+from dd_lightning.commands.doctor import THREAD_VARIABLES
 from dd_lightning.lab.launch.forks import Fork, ForkServer, end_with_parent
 from dd_lightning.lab.launch.jobs.logs import failure_reason
 from dd_lightning.lab.launch.jobs.patience import WRITTEN_BYTES, Patience, bytes_moved, family

@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from dd_lightning.errors import NO_QUORUM, UNSAVED
-from dd_lightning.lab.chaos import RunChaos, SmallDisk, pause, resume
+from dd_lightning.lab.chaos.injector import RunChaos, SmallDisk
+from dd_lightning.lab.chaos.orders import pause, resume
 from dd_lightning.lab.launch.finish import finish_run
 from dd_lightning.lab.launch.jobs.patience import AT_END_BYTES, WRITTEN_BYTES, Patience
 from dd_lightning.lab.launch.processes import (
@@ -51,9 +52,9 @@ from dd_lightning.lab.launch.supervision import (
 )
 from dd_lightning.lab.launch.sweep import put_aside
 from dd_lightning.lab.launch.view import View
-from dd_lightning.records import TAPE, read_account
-from dd_lightning.records.tape import read_recent
-from dd_lightning.syncer import read_started
+from dd_lightning.records.data_account import read_account
+from dd_lightning.records.tape import TAPE, read_recent
+from dd_lightning.syncer.folder import read_started
 
 WATCH_S = 0.1
 

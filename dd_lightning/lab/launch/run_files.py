@@ -13,9 +13,9 @@ from pathlib import Path
 from dd_lightning.errors import SettingError, some_names
 from dd_lightning.files import PARTIAL, naming_errors, write_atomically
 from dd_lightning.host.users import make_own_folder
-from dd_lightning.lab.report import JOB
 from dd_lightning.lab.report.figures import TITLES
-from dd_lightning.records import TAPE
+from dd_lightning.lab.report.measures import JOB
+from dd_lightning.records.tape import TAPE
 
 MARK = ".dd_lightning"  # a launch has begun in this folder, even if it has not come to a tape
 MARK_TEXT = "dd_lightning has launched a run in this folder.\n"

@@ -22,9 +22,9 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta, Struct, to_builtins
 from msgspec.structs import replace
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.chaos import FaultPlan, RunShape
+from dd_lightning.lab.chaos.plan import FaultPlan, RunShape
 from dd_lightning.lab.launch.configuration.script_arguments import warning_of_dropped
 from dd_lightning.lab.launch.configuration.site_settings import (
     DATA_FILES,
@@ -44,22 +44,25 @@ from dd_lightning.lab.launch.simulated import (
     Simulate,
     StepTimes,
 )
-from dd_lightning.lab.network import WanProfile
-from dd_lightning.lab.report import DEFAULT, StudyPlan, check_objective
-from dd_lightning.lab.report.measures import with_task_directions
-from dd_lightning.protocol import (
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.lab.report.measures import (
+    DEFAULT,
+    StudyPlan,
+    check_objective,
+    with_task_directions,
+)
+from dd_lightning.protocol.config import (
     AUTO,
     PRESETS,
     STAY_UNTIL_STOPPED_S,
     AlgorithmConfig,
     SyncerConfig,
     Timeouts,
-    check_keys,
-    read_struct,
 )
 from dd_lightning.protocol.defaults import automatic
+from dd_lightning.protocol.read_settings import check_keys, read_struct
 from dd_lightning.protocol.saving.checkpoint_interval import automatic_interval_s
-from dd_lightning.records import LOGGER_KINDS, check_loggers
+from dd_lightning.records.loggers import LOGGER_KINDS, check_loggers
 from dd_lightning.transport.addresses import PORTS_A_SYNCER, all_addresses, parse_address
 
 # -------------------------------------------------------------------------------------------------

@@ -43,19 +43,18 @@ from dd_lightning.lab.launch.supervision import (
     syncer_role,
 )
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
-from dd_lightning.protocol import AUTO
+from dd_lightning.protocol.config import AUTO
 from dd_lightning.settings.yaml_files import write_stored
-from dd_lightning.syncer import newest_checkpoint
-from dd_lightning.transport import (
+from dd_lightning.syncer.folder import newest_checkpoint
+from dd_lightning.transport.addresses import Address, held_pair
+from dd_lightning.transport.keys import (
     LEARNER,
     OPERATOR,
     SYNCER_FILE,
-    Address,
     key_file,
+    make_user_key,
     new_keys,
 )
-from dd_lightning.transport.addresses import held_pair
-from dd_lightning.transport.keys import make_user_key
 
 CONFIG = "config.yaml"  # of the whole run, resolved
 PROXY_CONFIG = "proxy.json"

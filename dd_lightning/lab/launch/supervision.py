@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dd_lightning.errors import REPLACED, ExitCode
-from dd_lightning.lab.chaos import NewRows
+from dd_lightning.lab.chaos.orders import NewRows
 from dd_lightning.lab.launch.jobs.restarts import DONE as DONE
 from dd_lightning.lab.launch.jobs.restarts import GIVE_UP, RESTART, Restarts
 from dd_lightning.lab.launch.jobs.restarts import LEFT as LEFT

@@ -50,9 +50,8 @@ from dd_lightning.lab.launch.run_files import check_unused, remove_empty_folders
 from dd_lightning.lab.launch.settings import LAST, check_settings
 from dd_lightning.lab.launch.starter import CONFIG, CUTS
 from dd_lightning.lab.launch.view import dashboard_lines, setting_as_typed
-from dd_lightning.lab.report import JOB
 from dd_lightning.lab.report.code_versions import edited_since
-from dd_lightning.lab.report.measures import StudyPlan, as_list, more_is_better, read_job
+from dd_lightning.lab.report.measures import JOB, StudyPlan, as_list, more_is_better, read_job
 from dd_lightning.lab.report.stored_settings import (
     changes_job,
     class_name,
@@ -63,9 +62,9 @@ from dd_lightning.lab.report.stored_settings import (
     titles,
     typed_value,
 )
-from dd_lightning.records import SUMMARY, TAPE, runs_in
 from dd_lightning.records.points import SWEPT as SWEPT_KEY
 from dd_lightning.records.summary import read_summary, total_of
+from dd_lightning.records.tape import SUMMARY, TAPE, runs_in
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.yaml_files import read_stored, write_stored
 from dd_lightning.syncer.history import UNDONE
@@ -549,7 +548,7 @@ class SaysHowToGoOn(Callback):
     def on_multirun_end(self, config: DictConfig, **_: Any) -> None:
         """Called by Hydra when all jobs have ended well. Prints the table if it has stored rows."""
         if OmegaConf.select(config, "study.stored"):
-            from dd_lightning.lab.report import report_study  # imports pandas
+            from dd_lightning.lab.report.study_report import report_study  # imports pandas
 
             folder = Path(config.hydra.sweep.dir)
             study = report_study(folder, runs_in(folder))

@@ -25,7 +25,8 @@ from lightning.pytorch.utilities.exceptions import MisconfigurationException
 from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch.nn.parameter import is_lazy
 
-from dd_lightning.algorithm import canonical_name, refuse
+from dd_lightning.algorithm.checks import refuse
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.commands.export_sources import read_weights
 from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
@@ -53,12 +54,12 @@ from dd_lightning.lab.launch.training.validation import (
     loss_name,
     validation_trainer,
 )
-from dd_lightning.protocol import read_struct
-from dd_lightning.records import ACCOUNT
+from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.records.data_account import ACCOUNT
 from dd_lightning.records.lightning_logger import check_targets
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.yaml_files import read_stored
-from dd_lightning.syncer import list_checkpoints
+from dd_lightning.syncer.folder import list_checkpoints
 from dd_lightning.syncer.parts import common_files, syncer_folders
 from dd_lightning.theta import (
     STATE_KEY,

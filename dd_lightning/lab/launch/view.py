@@ -20,23 +20,15 @@ from rich.console import Console
 from rich.live import Live
 
 from dd_lightning.errors import some_names
-from dd_lightning.lab.chaos import NewRows
+from dd_lightning.lab.chaos.orders import NewRows
 from dd_lightning.lab.launch.starter import CONFIG
-from dd_lightning.records import (
-    EVALUATIONS,
-    PAGE,
-    STATES,
-    SUMMARY,
-    TAPE,
-    plain_line,
-    read_evaluations,
-    render,
-)
-from dd_lightning.records.live import LINE_WIDTH, split_learner
+from dd_lightning.records.live import LINE_WIDTH, plain_line, render, split_learner
+from dd_lightning.records.loggers import STATES
 from dd_lightning.records.overview import TimeLeft, overview
 from dd_lightning.records.points import site_of
 from dd_lightning.records.quality import example_lines, metric_line
 from dd_lightning.records.summary import total_of
+from dd_lightning.records.tape import EVALUATIONS, PAGE, SUMMARY, TAPE, read_evaluations
 from dd_lightning.records.tape_parts import uncompressed
 from dd_lightning.settings.overrides import setting_as_typed as setting_as_typed
 from dd_lightning.settings.yaml_files import read_stored

@@ -3,7 +3,3 @@ real connections accordingly.
 
 Read `profiles`, then `link`, `flows` and `proxy`.
 """
-
-import lazy_loader
-
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -13,9 +13,8 @@ from typing import Annotated, Any, Literal, Self
 import msgspec
 from msgspec.structs import replace
 
-from dd_lightning.compatibility import deprecated
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol import check_keys, read_struct
+from dd_lightning.protocol.read_settings import check_keys, read_struct
 
 MIB = 2**20
 SEGMENT_BYTES = 1448  # payload of one 1500-byte packet of a TCP with timestamps
@@ -215,8 +214,6 @@ class WanProfile(msgspec.Struct, frozen=True):
     def outages_of(self, region: str) -> tuple[Outage, ...]:
         """The outages that cut a learner of this region off the syncer."""
         return tuple(o for o in self.outages if o.hits(region, self.syncer_region))
-
-    table = deprecated.table
 
     @classmethod
     def from_config(cls, config: Mapping[str, Any]) -> Self:

@@ -22,10 +22,10 @@ from dd_lightning.lab.report.stored_settings import (
     is_condition,
     swept_names,
 )
-from dd_lightning.records import STATES, runs_in
-from dd_lightning.records.loggers import SWEEP
+from dd_lightning.records.loggers import STATES, SWEEP
 from dd_lightning.records.points import BYTES_AXIS, SECONDS_AXIS, TRAIN, VALIDATION
 from dd_lightning.records.quality import own_metric, validation_set_of
+from dd_lightning.records.tape import runs_in
 from dd_lightning.settings.yaml_files import read_stored
 
 VALIDATION_LOSS = "validation_loss"

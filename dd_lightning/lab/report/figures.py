@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from dd_lightning.lab.report import style
 from dd_lightning.lab.report.style import draw_empty, engineering, new_figure, time_axis
-from dd_lightning.records import Tokens
 from dd_lightning.records.points import site_of
 from dd_lightning.records.quality import loss_text, metric_label, metric_text
 from dd_lightning.records.series import AWAY, HANDING_IN, PAUSED, STEPPING, Series, Span
+from dd_lightning.records.tokens import Tokens
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -22,16 +22,6 @@ from dd_lightning.checksums import DamagedFile
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.report.figures import TITLES, write_figures
 from dd_lightning.lab.report.style import for_page
-from dd_lightning.records import (
-    FIGURES,
-    FORMULA,
-    PAGE,
-    SUMMARY,
-    TAPE,
-    compare_bytes,
-    format_bytes,
-    write_summary,
-)
 from dd_lightning.records.overview import link_in_words
 from dd_lightning.records.points import site_of
 from dd_lightning.records.quality import (
@@ -45,7 +35,16 @@ from dd_lightning.records.quality import (
 from dd_lightning.records.record import RunRecord
 from dd_lightning.records.running_summary import read_results
 from dd_lightning.records.series import AWAY, Series
-from dd_lightning.records.summary import read_summary, total_of, with_account
+from dd_lightning.records.summary import (
+    FORMULA,
+    compare_bytes,
+    format_bytes,
+    read_summary,
+    total_of,
+    with_account,
+    write_summary,
+)
+from dd_lightning.records.tape import FIGURES, PAGE, SUMMARY, TAPE
 from dd_lightning.records.whole_run import is_one_syncer, other_syncers, whole_summary
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
-from dd_lightning.lab.network import WanProfile
+from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.report import style
 from dd_lightning.lab.report.latex import latex_table
 from dd_lightning.lab.report.measures import (
@@ -40,7 +40,7 @@ from dd_lightning.lab.report.study_curves import WIDE_RANGE, draw_curves, draw_s
 from dd_lightning.lab.report.study_looks import Looks, legend_above
 from dd_lightning.lab.report.study_notes import study_notes, study_question
 from dd_lightning.lab.report.style import new_figure, time_axis
-from dd_lightning.records import FIGURES, read_events
+from dd_lightning.records.tape import FIGURES, read_events
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -14,10 +14,11 @@ from dd_lightning.lab.report.grouping import SEED, Grouping
 from dd_lightning.lab.report.measures import LOSS, MEASURES, OF_MERGES, StudyRun, measure_of
 from dd_lightning.lab.report.stored_settings import given_values
 from dd_lightning.lab.report.study import CONFIG, read_study, recorded_overrides
-from dd_lightning.records import SUMMARY, TAPE, read_tape, runs_in
+from dd_lightning.records import read_tape
 from dd_lightning.records.points import Points
 from dd_lightning.records.running_summary import read_record, read_results
 from dd_lightning.records.summary import read_summary
+from dd_lightning.records.tape import SUMMARY, TAPE, runs_in
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.yaml_files import read_stored
 

@@ -4,7 +4,3 @@
 `replay` plays a run from its tape, and `what_if` the same with other settings. `estimate` and
 `goodput` train nothing.
 """
-
-import lazy_loader
-
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

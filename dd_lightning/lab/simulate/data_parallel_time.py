@@ -29,22 +29,23 @@ from typing import Any
 from msgspec import structs
 from torch import Tensor
 
-from dd_lightning.algorithm import quantile
-from dd_lightning.lab.chaos import (
+from dd_lightning.algorithm.grace import quantile
+from dd_lightning.lab.chaos.faults import (
     AWAY,
     BY_PROXY,
     KINDS,
     SYNCER,
     Fault,
-    FaultPlan,
     Fired,
     fault_rows,
     proxy_command,
 )
-from dd_lightning.lab.launch import DataParallel
-from dd_lightning.lab.network import Direction, LinkModel, LinkPath, PathFaults, WanProfile
-from dd_lightning.records import SCHEMA, TapeWriter
-from dd_lightning.syncer import package_versions, without_paths
+from dd_lightning.lab.chaos.plan import FaultPlan
+from dd_lightning.lab.launch.settings import DataParallel
+from dd_lightning.lab.network.link import Direction, LinkModel, LinkPath, PathFaults
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.records.tape import SCHEMA, TapeWriter
+from dd_lightning.syncer.status import package_versions, without_paths
 
 INFINITY = float("inf")
 # To each peer on AWS, where NCCL opens the most: NCCL_SOCKET_NTHREADS=2, NCCL_NSOCKS_PERTHREAD=8.

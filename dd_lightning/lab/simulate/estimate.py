@@ -14,9 +14,9 @@ from statistics import median
 
 from msgspec import structs
 
-from dd_lightning.algorithm import CODECS, resolve
+from dd_lightning.algorithm.checks import CODECS, resolve
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.network import WanProfile
+from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.simulate.estimate_defaults import DEFAULT_MEMORY_BYTES
 from dd_lightning.lab.simulate.estimate_links import (
     HEADER_BYTES_DOWN,
@@ -39,19 +39,14 @@ from dd_lightning.learner.process.machine import (
     largest_fragment,
     piece_size,
 )
-from dd_lightning.protocol import (
-    AUTO,
-    LATE_SHARE,
-    AlgorithmConfig,
-    Layout,
-    SyncerConfig,
-    room_bytes,
-)
 from dd_lightning.protocol.bandwidth.link_plan import RETURN_USE, cost, too_few_merges
+from dd_lightning.protocol.config import AUTO, LATE_SHARE, AlgorithmConfig, SyncerConfig
 from dd_lightning.protocol.defaults.merge_cost import USUAL_TENSORS as USUAL_TENSORS
 from dd_lightning.protocol.defaults.merge_cost import MergeCost
 from dd_lightning.protocol.delivery.download_plan import group_of
 from dd_lightning.protocol.delivery.first_download import LEAST_ELEMENTS
+from dd_lightning.protocol.layout import Layout
+from dd_lightning.protocol.room import room_bytes
 from dd_lightning.syncer import machine
 
 THETA_BYTES = 4  # an element of Θ on its way to the learners, where it is sent whole

@@ -12,20 +12,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 
-from dd_lightning.algorithm import in_flight_bound
-from dd_lightning.lab.network import (
+from dd_lightning.algorithm.grace import in_flight_bound
+from dd_lightning.lab.network.link import (
     BITS_PER_BYTE,
-    INITIAL_WINDOW_BYTES,
     RTO_MIN_S,
     Direction,
-    Link,
-    WanProfile,
     flow_rate_bit_s,
+    mean_recovery_s,
     rate_bit_s,
+    spread,
     transfer_s,
 )
-from dd_lightning.lab.network.link import mean_recovery_s, spread
-from dd_lightning.protocol import AUTO, LATE_SHARE, SyncerConfig
+from dd_lightning.lab.network.profiles import INITIAL_WINDOW_BYTES, Link, WanProfile
 from dd_lightning.protocol.bandwidth.link_plan import (
     FULL,
     MOST_LEAD,
@@ -40,9 +38,10 @@ from dd_lightning.protocol.bandwidth.link_plan import (
     round_interval_s,
 )
 from dd_lightning.protocol.bandwidth.participation import SLOW
+from dd_lightning.protocol.config import AUTO, LATE_SHARE, SyncerConfig
 from dd_lightning.protocol.learner_link import PING_EVERY_S
 from dd_lightning.protocol.messages import MOST_SIZES
-from dd_lightning.transport import PIECE_BYTES, PIECES
+from dd_lightning.transport.frames import PIECE_BYTES, PIECES
 
 REPORT_BYTES = 450  # a learner's report after each step
 # The headers of one fragment, with its pull and answers.

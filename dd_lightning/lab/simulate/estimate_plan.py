@@ -17,11 +17,11 @@ from msgspec import structs
 
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.launch.configuration.site_gpus import Gpus
-from dd_lightning.lab.network import WanProfile
+from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.simulate.estimate import Estimate, LearnerEstimate, Machine, device_memory
 from dd_lightning.lab.simulate.estimate_defaults import MFU
-from dd_lightning.protocol import AUTO, SyncerConfig
 from dd_lightning.protocol.bandwidth.link_plan import full_allowance
+from dd_lightning.protocol.config import AUTO, SyncerConfig
 from dd_lightning.protocol.status import SPARSE_FACTOR
 
 # By the number of equal learners: how many times as fast as one machine they reached a loss in our

@@ -17,18 +17,15 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from dd_lightning.algorithm import PIECE
-from dd_lightning.protocol import (
-    Contribution,
-    ContributionHeader,
-    Layout,
-    Merge,
-    SyncerConfig,
-    TensorInfo,
-    build_layout,
-)
-from dd_lightning.syncer import Merged, Merger, RoundStream, SyncerModule, Theta, make_trainer
-from dd_lightning.transport import PayloadCodec, Published
+from dd_lightning.algorithm.sums import PIECE
+from dd_lightning.protocol.actions import Merge
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.layout import Layout, build_layout
+from dd_lightning.protocol.messages import Contribution, ContributionHeader, TensorInfo
+from dd_lightning.syncer.module import Merged, Merger, RoundStream, SyncerModule, Theta
+from dd_lightning.syncer.run import make_trainer
+from dd_lightning.transport.payload import PayloadCodec
+from dd_lightning.transport.versions import Published
 
 MOST_ELEMENTS = 1 << 24  # of a fragment that is merged; a larger one takes so many times longer
 SAMPLES = 6  # fragments, merged in turns as in a run

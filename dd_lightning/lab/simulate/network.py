@@ -20,24 +20,15 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from dd_lightning.lab.network import (
-    SOCKET_BUFFER_BYTES,
-    Direction,
-    Flow,
-    Lane,
-    LinkModel,
-    LinkPath,
-    PathFaults,
-    Pump,
-    WanProfile,
-    chunk_bytes,
-    unshaped,
-)
+from dd_lightning.lab.network.flows import Flow, Lane, Pump, chunk_bytes
+from dd_lightning.lab.network.link import Direction, LinkModel, LinkPath, PathFaults, unshaped
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.lab.network.proxy import SOCKET_BUFFER_BYTES
 from dd_lightning.lab.simulate.stand_in import StandIn
 from dd_lightning.lab.simulate.time import Action, Actor, VirtualTime
-from dd_lightning.learner import Bounds
-from dd_lightning.protocol import Message, decode_at_learner, decode_at_syncer, encode
-from dd_lightning.transport import (
+from dd_lightning.learner.comm import Bounds
+from dd_lightning.protocol.messages import Message, decode_at_learner, decode_at_syncer, encode
+from dd_lightning.transport.frames import (
     CONTROL,
     DATA,
     HEARTBEAT_S,

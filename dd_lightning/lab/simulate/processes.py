@@ -18,24 +18,23 @@ from typing import Any
 
 from torch import Tensor
 
-from dd_lightning.lab.launch import KILLED_CODE, Child, Evaluator
-from dd_lightning.lab.launch.supervision import syncer_role
+from dd_lightning.lab.launch.evaluator import Evaluator
+from dd_lightning.lab.launch.processes import Child
+from dd_lightning.lab.launch.supervision import KILLED_CODE, syncer_role
 from dd_lightning.lab.simulate.network import VirtualNetwork, VirtualSyncerChannel
 from dd_lightning.lab.simulate.shards import FirstChannel, FurtherChannel, Rack, VirtualLink
 from dd_lightning.lab.simulate.time import SYNCER_NEXT, Actor, RandomState
-from dd_lightning.protocol import Done, Layout, SyncerConfig
+from dd_lightning.protocol.actions import Done
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.defaults.merge_choice import expected_s
 from dd_lightning.protocol.defaults.merge_cost import MergeCost
-from dd_lightning.syncer import (
-    EXIT_CODES,
-    Bell,
-    Disk,
-    Listening,
-    Merged,
-    SyncerRun,
-    SyncerRuntime,
-    SyncerSettings,
-)
+from dd_lightning.protocol.layout import Layout
+from dd_lightning.syncer.command import EXIT_CODES
+from dd_lightning.syncer.folder import Disk
+from dd_lightning.syncer.module import Bell, Merged
+from dd_lightning.syncer.run import SyncerRun
+from dd_lightning.syncer.runtime import Listening, SyncerRuntime
+from dd_lightning.syncer.settings import SyncerSettings
 from dd_lightning.syncer.shards.further import FurtherSyncer
 
 IDLE_S = 20.0  # the run of a large model lasts hours, in which polling would cost most of the CPU

@@ -20,7 +20,8 @@ from msgspec import structs
 from torch import Tensor
 
 from dd_lightning.lab.chaos.poisoning import Poisoning
-from dd_lightning.lab.launch import Settings, train
+from dd_lightning.lab.launch.learner import train
+from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.simulate.replay_script import (
     CannotReplay,
     LifeScript,
@@ -31,8 +32,12 @@ from dd_lightning.lab.simulate.replay_script import (
 )
 from dd_lightning.lab.simulate.replay_syncer import ReplaySyncer
 from dd_lightning.lab.simulate.time import Actor, VirtualTime
-from dd_lightning.learner import Comm, Delivery, InnerState, raw_bytes
-from dd_lightning.protocol import (
+from dd_lightning.learner.comm import Comm, Delivery
+from dd_lightning.learner.inner_state import InnerState, raw_bytes
+from dd_lightning.protocol.actions import MergeResult
+from dd_lightning.protocol.donations import StateSource
+from dd_lightning.protocol.learner_link import LearnerLink
+from dd_lightning.protocol.messages import (
     Applied,
     Closed,
     Contributed,
@@ -40,18 +45,15 @@ from dd_lightning.protocol import (
     FinishNow,
     Fragment,
     Initial,
-    LearnerLink,
-    MergeResult,
     Message,
     Released,
     RoundKey,
     StateOver,
-    StateSource,
     TensorInfo,
     Verdict,
     Version,
 )
-from dd_lightning.transport import PayloadCodec
+from dd_lightning.transport.payload import PayloadCodec
 
 TURNS = 3  # that a learner may take without coming nearer to what is asked of it
 ALL_CHUNKS = 1 << 62

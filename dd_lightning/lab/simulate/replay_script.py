@@ -14,10 +14,9 @@ from itertools import takewhile
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol import RoundKey, Version
 from dd_lightning.protocol.config import IF_NOT_STORED
-from dd_lightning.protocol.messages import Clock
-from dd_lightning.records import Event
+from dd_lightning.protocol.messages import Clock, RoundKey, Version
+from dd_lightning.records.tape import Event
 
 
 class CannotReplay(SettingError):

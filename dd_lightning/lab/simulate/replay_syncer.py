@@ -12,7 +12,9 @@ from typing import Any
 from msgspec import convert, structs
 from torch import Tensor
 
-from dd_lightning.algorithm import build_outer_optimizer, contribution_weight, join_rows
+from dd_lightning.algorithm import contribution_weight
+from dd_lightning.algorithm.fragments import join_rows
+from dd_lightning.algorithm.outer import build_outer_optimizer
 from dd_lightning.lab.simulate.replay_script import (
     CannotReplay,
     LifeScript,
@@ -23,25 +25,23 @@ from dd_lightning.lab.simulate.replay_script import (
     TapedContribution,
     TapedJoin,
 )
-from dd_lightning.protocol import (
+from dd_lightning.protocol.actions import MAIN, ROUNDED, DownloadPlan, Merge, MergeResult, WarmUp
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.defaults.older_learners import is_old
+from dd_lightning.protocol.layout import Layout, build_layout
+from dd_lightning.protocol.messages import (
     Contribution,
     Fragment,
-    Layout,
-    Merge,
-    MergeResult,
     Pull,
     RoundKey,
-    SyncerConfig,
     TensorInfo,
     Version,
     Welcome,
-    build_layout,
 )
-from dd_lightning.protocol.actions import MAIN, ROUNDED, DownloadPlan, WarmUp
-from dd_lightning.protocol.defaults.older_learners import is_old
-from dd_lightning.syncer import Merger, Theta
+from dd_lightning.syncer.module import Merger, Theta
 from dd_lightning.theta import parameters_sha256
-from dd_lightning.transport import PayloadCodec, Published, encode_values
+from dd_lightning.transport.payload import PayloadCodec, encode_values
+from dd_lightning.transport.versions import Published
 
 KEPT_OWED = ("", "0.1.0", "0.2.0", "0.3.0", "0.4.0")  # the releases of `Welcome.keeps_owed`
 AS_FIRST = (*KEPT_OWED, "0.5.0", "0.6.0")  # those of `Welcome.as_first`

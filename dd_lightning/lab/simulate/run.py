@@ -18,26 +18,22 @@ import lightning.pytorch as pl
 from msgspec.structs import replace
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.chaos import RunChaos
-from dd_lightning.lab.launch import (
-    END_STAGE_S,
-    INITIAL,
-    JOIN,
+from dd_lightning.lab.chaos.injector import RunChaos
+from dd_lightning.lab.launch.evaluator import INITIAL
+from dd_lightning.lab.launch.processes import Interrupt
+from dd_lightning.lab.launch.run import END_STAGE_S, Outcome, Run
+from dd_lightning.lab.launch.settings import Settings
+from dd_lightning.lab.launch.simulated import JOIN, JoinLeaveSchedule, Move, StepTimes
+from dd_lightning.lab.launch.supervision import (
     SYNCER,
-    Interrupt,
-    JoinLeaveSchedule,
-    Move,
-    Outcome,
-    Run,
-    Settings,
-    StepTimes,
     SupervisedProcesses,
     Supervisor,
-    View,
     learner_role,
-    prepare_task,
+    syncer_index,
+    syncer_role,
 )
-from dd_lightning.lab.launch.supervision import syncer_index, syncer_role
+from dd_lightning.lab.launch.task import prepare_task
+from dd_lightning.lab.launch.view import View
 from dd_lightning.lab.simulate.curve_points import CurvePoints
 from dd_lightning.lab.simulate.learner import VirtualLearner
 from dd_lightning.lab.simulate.network import VirtualNetwork
@@ -53,12 +49,13 @@ from dd_lightning.lab.simulate.shards import Rack
 from dd_lightning.lab.simulate.stand_in import StandIn
 from dd_lightning.lab.simulate.start_barrier import StartBarrier
 from dd_lightning.lab.simulate.time import VirtualTime, open_gpu
-from dd_lightning.records import TAPE
-from dd_lightning.syncer import SyncerSettings, list_checkpoints
+from dd_lightning.records.tape import TAPE
 from dd_lightning.syncer.best import kept_if_best
+from dd_lightning.syncer.folder import list_checkpoints
 from dd_lightning.syncer.machine import free_cores
+from dd_lightning.syncer.settings import SyncerSettings
 from dd_lightning.theta import put_together, read_checkpoint
-from dd_lightning.transport import part_folder
+from dd_lightning.transport.addresses import part_folder
 
 MOVE_POLL_S = 0.1  # of virtual time: how often a learner that is away is looked for, to leave
 END_REAL_S = 1.5  # of real time, for each of two stages: an interrupted run ends within 5 s

@@ -12,9 +12,13 @@ from collections.abc import Callable
 
 import torch
 
-from dd_lightning.algorithm import CODECS, Codec, dtype_from_name, resolve
-from dd_lightning.lab.network import BITS_PER_BYTE, Direction, Link, flow_rate_bit_s
-from dd_lightning.protocol import Join, Message, Payload, StateChunk, TensorInfo, Welcome, as_cut
+from dd_lightning.algorithm import Codec
+from dd_lightning.algorithm.checks import CODECS, resolve
+from dd_lightning.algorithm.codecs import dtype_from_name
+from dd_lightning.lab.network.link import BITS_PER_BYTE, Direction, flow_rate_bit_s
+from dd_lightning.lab.network.profiles import Link
+from dd_lightning.protocol.layout import as_cut
+from dd_lightning.protocol.messages import Join, Message, Payload, StateChunk, TensorInfo, Welcome
 
 MATRIX = (1024, 4096)  # a typical tensor of a large model
 TURNS_PER_STEP = 4  # how often connections that share a line take turns on it

@@ -16,7 +16,8 @@ from statistics import fmean
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.launch import Evaluator, Settings, check_settings
+from dd_lightning.lab.launch.evaluator import Evaluator
+from dd_lightning.lab.launch.settings import Settings, check_settings
 from dd_lightning.lab.simulate.replay import Outcome, Replay
 from dd_lightning.lab.simulate.replay_script import (
     CannotReplay,
@@ -24,7 +25,8 @@ from dd_lightning.lab.simulate.replay_script import (
     Script,
     TapedContribution,
 )
-from dd_lightning.protocol import Contribution, MergeResult
+from dd_lightning.protocol.actions import MergeResult
+from dd_lightning.protocol.messages import Contribution
 from dd_lightning.settings.yaml_files import parse_yaml
 
 MERGE, OUTER, QUORUM = "algorithm.merge", "algorithm.outer", "algorithm.quorum"

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import remove_partials, taking_turns, write_atomically
 from dd_lightning.lab.launch.configuration.script_arguments import command_line
@@ -36,14 +36,19 @@ from dd_lightning.lab.sites.changes import write_changes
 from dd_lightning.lab.sites.site_file import FOLDER, SiteFile, site_path, write_site_file
 from dd_lightning.lab.sites.ssh import ATTACH, CHECK, STOP, SshSite
 from dd_lightning.lab.sites.syncer_file import write_syncer_files
-from dd_lightning.records import TAPE
 from dd_lightning.records.site_reports import STATES, UNREACHED, final_report
-from dd_lightning.records.tape import read_recent
+from dd_lightning.records.tape import TAPE, read_recent
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.settings.masking import mask_text
 from dd_lightning.settings.yaml_files import read_stored, write_stored
-from dd_lightning.transport import LEARNER, add_keys, key_file, load_dial_keys
-from dd_lightning.transport.keys import ALLOWED_FILE, read_allowed
+from dd_lightning.transport.keys import (
+    ALLOWED_FILE,
+    LEARNER,
+    add_keys,
+    key_file,
+    load_dial_keys,
+    read_allowed,
+)
 
 STOP_S = 30.0  # for the sites that SSH has started to leave, once the run is over
 IN_ORDER = (ExitCode.FINISHED, ExitCode.INTERRUPTED)

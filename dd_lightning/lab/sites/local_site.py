@@ -13,7 +13,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from dd_lightning.commands import THREAD_VARIABLES
+from dd_lightning.commands.doctor import THREAD_VARIABLES
 from dd_lightning.lab.launch.jobs.learner_command import learner_identity
 from dd_lightning.lab.launch.settings import Experiment
 from dd_lightning.lab.launch.starter import CONFIG

@@ -40,7 +40,7 @@ from dd_lightning.protocol.sites.site_states import CRASHED, LEFT, STARTING, STO
 from dd_lightning.records.overview import TimeLeft, merged_share, share_done, site_line
 from dd_lightning.records.site_reports import SiteReport
 from dd_lightning.scheduler import is_started_again
-from dd_lightning.transport import load_dial_keys
+from dd_lightning.transport.keys import load_dial_keys
 
 HAND_IN = (sys.executable, "-m", "dd_lightning.learner.exchange.unsent")
 STOP = "stop"  # a file in the site's folder: whoever runs the site there is to leave

@@ -8,7 +8,7 @@ import time
 import msgspec
 
 from dd_lightning.errors import ExitCode, OutageError, SettingError
-from dd_lightning.lab.chaos import FaultPlan
+from dd_lightning.lab.chaos.plan import FaultPlan
 from dd_lightning.lab.launch.cluster import ASK_ENGINE_MOST_S, ASK_ENGINE_S, engine_of
 from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses, ended_jobs, learner_job
 from dd_lightning.lab.launch.jobs.logs import failure_reason
@@ -18,10 +18,10 @@ from dd_lightning.lab.launch.jobs.restarts import (
 )
 from dd_lightning.lab.launch.settings import NO_NETWORK, Experiment, Settings, run_shape
 from dd_lightning.lab.launch.supervision import learner_role
-from dd_lightning.lab.network import WanProfile
+from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.sites.local_site import LocalSite
 from dd_lightning.lab.sites.uplink import Uplink
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.sites.site_states import QUEUED
 
 IN_A_QUEUE = ("pending", "waits")  # how the states of Slurm's and Ray's engines begin then

@@ -33,13 +33,24 @@ from dd_lightning.lab.launch.jobs.syncers import make_folders
 from dd_lightning.lab.launch.resuming.steering import has_one_rate
 from dd_lightning.lab.launch.settings import Experiment, check_site, is_streamed
 from dd_lightning.lab.launch.starter import KEYS
-from dd_lightning.protocol import read_struct
 from dd_lightning.protocol.defaults.older_learners import with_known_version
+from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.settings.yaml_files import checksum_line, read_checked
 from dd_lightning.syncer.parts import syncer_folders
-from dd_lightning.transport import LEARNER, Address, Ports, key_file, load_dial_keys, parse_address
-from dd_lightning.transport.addresses import EVERYWHERE, all_addresses
-from dd_lightning.transport.keys import fingerprint, make_private_folder
+from dd_lightning.transport.addresses import (
+    EVERYWHERE,
+    Address,
+    Ports,
+    all_addresses,
+    parse_address,
+)
+from dd_lightning.transport.keys import (
+    LEARNER,
+    fingerprint,
+    key_file,
+    load_dial_keys,
+    make_private_folder,
+)
 from dd_lightning.version import __version__
 
 FORMAT = 3  # 1 and 2 had no `own`

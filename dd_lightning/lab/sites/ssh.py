@@ -23,7 +23,7 @@ from dd_lightning.lab.sites.remote_shell import HEARTBEAT_S, Transcript, remote_
 from dd_lightning.lab.sites.runner import FINAL
 from dd_lightning.lab.sites.site_file import SiteFile, site_path
 from dd_lightning.lab.sites.ssh_client import REFUSAL, SSH_FAILED, SshClient
-from dd_lightning.transport import each_syncer, locate
+from dd_lightning.transport.addresses import each_syncer, locate
 
 CHECK = "--check"  # This and the next two are flags of `join`.
 ATTACH = "--background"

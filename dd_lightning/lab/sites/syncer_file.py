@@ -20,18 +20,17 @@ from dd_lightning.lab.launch.jobs.syncers import KEYS, SYNCER_CONFIG
 from dd_lightning.lab.launch.processes import Child, Interrupt, scrubbed_environment
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.sites.site_file import FOLDER, write_private
-from dd_lightning.protocol import read_struct
+from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.settings.yaml_files import read_checked
-from dd_lightning.transport import (
+from dd_lightning.transport.addresses import Address, Ports, is_loopback, parse_address, part_folder
+from dd_lightning.transport.keys import (
+    ALLOWED_FILE,
+    SYNCER,
     SYNCER_FILE,
-    Address,
-    Ports,
+    fingerprint,
     load_syncer_keys,
-    parse_address,
-    part_folder,
+    make_private_folder,
 )
-from dd_lightning.transport.addresses import is_loopback
-from dd_lightning.transport.keys import ALLOWED_FILE, SYNCER, fingerprint, make_private_folder
 from dd_lightning.version import __version__
 
 FORMAT = 1

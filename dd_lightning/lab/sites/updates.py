@@ -18,9 +18,9 @@ from dd_lightning.lab.sites.site_file import (
     write_private,
 )
 from dd_lightning.lab.sites.uplink import Uplink
-from dd_lightning.protocol import read_struct
+from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.settings.masking import mask
-from dd_lightning.transport import load_dial_keys
+from dd_lightning.transport.keys import load_dial_keys
 
 CURRENT = "current.yaml"  # the file's settings with the run's changes, as the learner reads them
 OUTDATED = "its learner trains with settings that the run has changed. Restart it to take them"

@@ -14,7 +14,7 @@ import msgspec
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.lab.launch.configuration.site_settings import RUN_DATASET
 from dd_lightning.protocol.sites.site_states import QUEUED
-from dd_lightning.records import ACCOUNT, Account
+from dd_lightning.records.data_account import ACCOUNT, Account
 from dd_lightning.records.site_reports import (
     MOST_CHARACTERS,
     MOST_WARNINGS,
@@ -23,11 +23,11 @@ from dd_lightning.records.site_reports import (
     kind_of,
 )
 from dd_lightning.settings.masking import mask_text
-from dd_lightning.transport import DialKeys, OperatorChannel, each_syncer, locate, lookup
-from dd_lightning.transport.keys import about_keys
-from dd_lightning.transport.learner_channel import KeyRefused
+from dd_lightning.transport.addresses import each_syncer, locate
+from dd_lightning.transport.keys import DialKeys, about_keys
+from dd_lightning.transport.learner_channel import KeyRefused, OperatorChannel
 from dd_lightning.transport.proxies import ProxyRefused
-from dd_lightning.transport.rendezvous import ProtocolMismatch
+from dd_lightning.transport.rendezvous import ProtocolMismatch, lookup
 
 ATTEMPT_S = 5.0
 PAUSE_S = 1.0

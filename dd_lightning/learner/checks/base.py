@@ -11,13 +11,8 @@ from torch import nn
 from torch.optim import Optimizer
 
 from dd_lightning.learner.checks.guard import guarded
-from dd_lightning.protocol import (
-    MOST_REMARK_CHARACTERS,
-    AlgorithmConfig,
-    Message,
-    Remark,
-    TensorInfo,
-)
+from dd_lightning.protocol.config import AlgorithmConfig
+from dd_lightning.protocol.messages import MOST_REMARK_CHARACTERS, Message, Remark, TensorInfo
 
 log = logging.getLogger(__name__)
 

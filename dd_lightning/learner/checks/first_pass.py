@@ -17,7 +17,9 @@ from dd_lightning.learner.state.sample import (
     copied_sample,
 )
 from dd_lightning.learner.transfers import Late
-from dd_lightning.protocol import AlgorithmConfig, TensorInfo, some_names
+from dd_lightning.protocol.config import AlgorithmConfig
+from dd_lightning.protocol.messages import TensorInfo
+from dd_lightning.protocol.model.fates import some_names
 
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 LEAST_JUMP = 0.1  # of a tensor's norm; smaller changes, as from rounding, are ignored

@@ -11,7 +11,7 @@ from torch.utils.hooks import RemovableHandle
 
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.shards import is_dtensor, local_part
-from dd_lightning.transport import as_real
+from dd_lightning.transport.extra import as_real
 
 
 class OwnGradients:

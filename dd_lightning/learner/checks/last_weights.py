@@ -23,7 +23,7 @@ from dd_lightning.learner.state.sample import (
     sample_of,
     spread,
 )
-from dd_lightning.protocol import some_names
+from dd_lightning.protocol.model.fates import some_names
 
 log = logging.getLogger(__name__)
 

@@ -14,14 +14,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from dd_lightning.algorithm import canonical_name
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.options import Identity
 from dd_lightning.learner.shards import reshard
 from dd_lightning.learner.state.sample import rounded_sample, spread
-from dd_lightning.protocol import Welcome
+from dd_lightning.protocol.messages import Welcome
 
 TENSORS = 16  # that are compared
 SAME_MODEL = "whether a second training has the same model"

@@ -8,11 +8,12 @@ from collections.abc import Iterator
 
 from torch import Tensor, nn
 
-from dd_lightning.algorithm import canonical_name
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.learner.checks.base import Check, Training
 from dd_lightning.learner.shards import is_sharded
-from dd_lightning.protocol import MOST_UNSAVED, AlgorithmConfig, UnsavedBuffers
-from dd_lightning.transport import digest_of, digest_text
+from dd_lightning.protocol.config import AlgorithmConfig
+from dd_lightning.protocol.messages import MOST_UNSAVED, UnsavedBuffers
+from dd_lightning.transport.extra import digest_of, digest_text
 
 
 class Unsaved(Check):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dd_lightning.protocol import Remark, SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import Remark
 
 NOT_DIVIDED = (
     'data is "shard", but this learner trains on data that it has not divided. Iterate over '

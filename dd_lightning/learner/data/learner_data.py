@@ -16,11 +16,8 @@ from dd_lightning.learner.data.report import DataReport
 from dd_lightning.learner.data.sharding import DataSlot, is_shard, shuffles
 from dd_lightning.learner.data.watched import can_watch
 from dd_lightning.learner.loaders import length_of
-from dd_lightning.protocol import (
-    Message,
-    Remark,
-    SyncerConfig,
-)
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import Message, Remark
 
 FIRST_WITH_PLACE = 6  # the version of a learner's state
 COUNT_NOT_MOVED = (

@@ -21,8 +21,8 @@ from dd_lightning.learner.data.order import DataOrder
 from dd_lightning.learner.data.splits import Sketch, length_of, sketch_split
 from dd_lightning.learner.data.tar_shards import parts_read
 from dd_lightning.learner.wrappers import UncopiedHook
-from dd_lightning.protocol import Remark, SyncerConfig
-from dd_lightning.protocol.messages import DataSummary, FirstBatches, Message
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import DataSummary, FirstBatches, Message, Remark
 
 log = logging.getLogger(__name__)
 # Of a webdataset. Later, a learner rightly reads mostly what the next one has read before it.

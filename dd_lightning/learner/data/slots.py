@@ -13,9 +13,8 @@ from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.group import of_rank_zero
 from dd_lightning.learner.options import Identity, Options
-from dd_lightning.protocol import Join, Welcome
 from dd_lightning.protocol.data.slot_link import SlotLink
-from dd_lightning.protocol.messages import SlotGiven
+from dd_lightning.protocol.messages import Join, SlotGiven, Welcome
 
 log = logging.getLogger(__name__)
 POLL_S = 0.2

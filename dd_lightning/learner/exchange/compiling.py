@@ -8,7 +8,8 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from dd_lightning.algorithm import CODECS, PIECE
+from dd_lightning.algorithm.checks import CODECS, resolve
+from dd_lightning.algorithm.sums import PIECE
 
 # The run's codec is not known yet. These two have all loops of the default one between them.
 COMPILED = ("int4", "int1")
@@ -23,4 +24,6 @@ def compile_codecs(module: nn.Module) -> None:
     ]
     if max(sizes, default=0) >= PIECE or sum(sizes) >= 8 * PIECE:
         for name in COMPILED:
-            CODECS[name]().encode(torch.zeros(PIECE, dtype=torch.float32, device="cpu"))
+            resolve("codec", name, CODECS).encode(
+                torch.zeros(PIECE, dtype=torch.float32, device="cpu")
+            )

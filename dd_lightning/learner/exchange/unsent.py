@@ -27,18 +27,12 @@ from dd_lightning.learner.comm import SocketRuntime
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.process.stopping import SignalStop
 from dd_lightning.learner.values import ModelValues
-from dd_lightning.protocol import (
-    PROTOCOL_VERSION,
-    Deliver,
-    Join,
-    LearnerLink,
-    Released,
-    StateLink,
-    Welcome,
-    record_cut,
-)
+from dd_lightning.protocol.cuts import record_cut
+from dd_lightning.protocol.donations import StateLink
 from dd_lightning.protocol.layout import interleaved
 from dd_lightning.protocol.learner_core import JoinState
+from dd_lightning.protocol.learner_link import Deliver, LearnerLink
+from dd_lightning.protocol.messages import PROTOCOL_VERSION, Join, Released, Welcome
 from dd_lightning.scheduler import UNSENT
 
 # 1 did not say which tokens the weights contain, and 2 had a record for each of several syncers.

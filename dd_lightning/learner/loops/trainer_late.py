@@ -11,7 +11,7 @@ from dd_lightning.learner.checkpoints import can_skip
 from dd_lightning.learner.guesses.awaited_epoch import may_await_epoch
 from dd_lightning.learner.guesses.code import functions_of, methods_of, names_in, names_used
 from dd_lightning.learner.loops.trainer_schedules import EpochPlan
-from dd_lightning.protocol import Remark
+from dd_lightning.protocol.messages import Remark
 
 START_HOOKS = ("on_train_start", "on_train_epoch_start")
 EARLY_HOOKS = ("setup", "on_fit_start")  # they run before the learner can join

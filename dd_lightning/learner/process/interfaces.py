@@ -19,7 +19,7 @@ from typing import cast
 
 import torch.distributed as dist
 
-from dd_lightning.transport import is_loopback
+from dd_lightning.transport.addresses import is_loopback
 
 VARIABLE = "GLOO_SOCKET_IFNAME"
 SIOCGIFADDR = 0x8915  # Linux: the IPv4 address of an interface

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 
-from dd_lightning.protocol import AlgorithmConfig
+from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.defaults.automatic import (
     DEFAULT_GPU_MEMORY_BYTES as DEFAULT_GPU_MEMORY_BYTES,
 )

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
-from dd_lightning.algorithm import canonical_name
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.shards import is_encoded, is_sharded, place_of
 

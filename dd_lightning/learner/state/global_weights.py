@@ -10,13 +10,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from dd_lightning.algorithm import canonical_name
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.shards import flat_shard, is_dtensor, reshard
-from dd_lightning.protocol import Extra
+from dd_lightning.protocol.messages import Extra
 from dd_lightning.theta import load_theta
-from dd_lightning.transport import dtype_of, record_of
+from dd_lightning.transport.extra import dtype_of, record_of
 
 
 def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group | None) -> None:

@@ -19,24 +19,24 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from dd_lightning.algorithm import canonical_name
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.hub_models.pretrained import describe, find_pretrained
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.shards import full_shape
 from dd_lightning.learner.state.entries import is_plain
 from dd_lightning.learner.state.watch import Watch
 from dd_lightning.learner.values import ModelValues
-from dd_lightning.protocol import (
+from dd_lightning.protocol.config import AlgorithmConfig
+from dd_lightning.protocol.messages import Extra
+from dd_lightning.protocol.model.fates import (
+    IN_MODULE,
     MOST_EXTRA_BYTES,
     SMALL_CONSTANT_BYTES,
-    AlgorithmConfig,
-    Extra,
     Fate,
     Why,
     some_names,
 )
-from dd_lightning.protocol.model.fates import IN_MODULE
-from dd_lightning.transport import (
+from dd_lightning.transport.extra import (
     can_average,
     dense_bytes,
     digest_of,

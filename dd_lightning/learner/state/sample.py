@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from dd_lightning.learner.shards import local_part
-from dd_lightning.transport import as_real
+from dd_lightning.transport.extra import as_real
 
 SAMPLE = 32  # elements
 T = TypeVar("T")

@@ -19,7 +19,7 @@ from dd_lightning.learner.shards import is_sharded
 from dd_lightning.learner.state.entries import is_plain
 from dd_lightning.learner.state.sample import sample_of
 from dd_lightning.learner.transfers import Late
-from dd_lightning.transport import BITS, digest_of
+from dd_lightning.transport.extra import BITS, digest_of
 
 Mark = tuple[int, int, torch.Size]  # a tensor's address, version counter and shape
 

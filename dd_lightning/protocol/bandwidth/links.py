@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from statistics import fmean, median_low
 from typing import Any, Protocol
 
-from dd_lightning.algorithm import MovingAverage
+from dd_lightning.algorithm.grace import MovingAverage
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.bandwidth.link_plan import (
     FULL,

@@ -24,7 +24,7 @@ HALF_MOMENTUM_MERGES = 42  # a run of so many merges gets half of that, as a con
 ASSUMED_MERGES = 60  # of each fragment, where the run's length is unknown
 ASSUMED_LEARNERS = 2
 _AVERAGES = ("auto", "average", "whitened_average")  # merge rules that keep the average's length
-AVERAGES = (*_AVERAGES, *(str(MERGE_RULES[name]) for name in _AVERAGES))  # and their classes
+AVERAGES = (*_AVERAGES, *(MERGE_RULES[name] for name in _AVERAGES))  # and their classes
 LR_OF_OWN_OPTIMIZER = 0.7  # the rule is about SGD's gain, and says nothing of other optimizers
 
 

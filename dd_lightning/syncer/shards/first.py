@@ -17,20 +17,18 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from dd_lightning.protocol import (
+from dd_lightning.protocol.actions import (
     Action,
     Forget,
-    Join,
     Merge,
     MergeResult,
-    Refused,
     SendFragment,
     SetInitial,
     Warn,
     WriteCheckpoint,
 )
 from dd_lightning.protocol.layout import fragments_of, syncer_of
-from dd_lightning.protocol.messages import Attach, Message
+from dd_lightning.protocol.messages import Attach, Join, Message, Refused
 from dd_lightning.protocol.run_state import RunState
 from dd_lightning.syncer.checkpoints import Saved, cut_of
 from dd_lightning.syncer.fragments import StoredFragments, most_payload_bytes
@@ -40,17 +38,10 @@ from dd_lightning.syncer.shards import messages as said
 from dd_lightning.syncer.shards.gathering import Gathering
 from dd_lightning.syncer.shards.link import NO_ADDRESS, FromShard, Link, Linked, Unlinked
 from dd_lightning.theta import SyncerCheckpoint
-from dd_lightning.transport import (
-    Arrival,
-    Disconnected,
-    Malformed,
-    PayloadError,
-    SyncerChannel,
-    locate,
-    part_folder,
-)
-from dd_lightning.transport.addresses import whole_run
-from dd_lightning.transport.syncer_channel import ENDED_KEPT
+from dd_lightning.transport.addresses import locate, part_folder, whole_run
+from dd_lightning.transport.frames import Arrival, Disconnected, Malformed
+from dd_lightning.transport.payload import PayloadError
+from dd_lightning.transport.syncer_channel import ENDED_KEPT, SyncerChannel
 from dd_lightning.version import __version__
 
 log = logging.getLogger(__name__)

@@ -19,17 +19,19 @@ import msgspec
 
 from dd_lightning.errors import SettingError, some_names
 from dd_lightning.files import PARTIAL, appearing
-from dd_lightning.protocol import (
-    MOVED,
+from dd_lightning.protocol.actions import MOVED, Done
+from dd_lightning.protocol.config import Timeouts
+from dd_lightning.protocol.messages import (
+    OF_A_FRAGMENT,
     Answer,
+    Attach,
+    BetweenSyncers,
     ContributionHeader,
-    Done,
     Join,
+    Message,
     Query,
     Refused,
-    Timeouts,
 )
-from dd_lightning.protocol.messages import OF_A_FRAGMENT, Attach, BetweenSyncers, Message
 from dd_lightning.syncer.folder import RunLock, Started
 from dd_lightning.syncer.mirror_seal import code_in
 from dd_lightning.syncer.module import SyncerModule
@@ -41,7 +43,7 @@ from dd_lightning.syncer.shards import messages as said
 from dd_lightning.syncer.shards.link import PIECE_BYTES
 from dd_lightning.syncer.shards.store import Store
 from dd_lightning.theta import PARTS
-from dd_lightning.transport import Arrival, Disconnected
+from dd_lightning.transport.frames import Arrival, Disconnected
 from dd_lightning.transport.keys import SYNCER
 from dd_lightning.version import __version__
 

@@ -29,15 +29,14 @@ from typing import Any
 
 from dd_lightning.crash_points import reach
 from dd_lightning.files import replacing, sync_folder
-from dd_lightning.protocol import WriteCheckpoint
+from dd_lightning.protocol.actions import WriteCheckpoint
 from dd_lightning.syncer.checkpoints import CheckpointWriter, PartError
 from dd_lightning.syncer.folder import Disk
 from dd_lightning.syncer.history import CheckpointInfo, own_parts, part_names
 from dd_lightning.syncer.shards.link import Link
 from dd_lightning.syncer.shards.messages import PartWritten
 from dd_lightning.theta import PARTS
-from dd_lightning.transport import part_folder
-from dd_lightning.transport.addresses import whole_run
+from dd_lightning.transport.addresses import part_folder, whole_run
 
 log = logging.getLogger(__name__)
 PUSH_AGAIN_S = 5.0

@@ -26,8 +26,10 @@ from dd_lightning.syncer.shards.messages import (
     report_in,
     wrap,
 )
-from dd_lightning.transport import DialKeys, Disconnected, LearnerChannel, Rendezvous, lookup
-from dd_lightning.transport.learner_channel import ChannelError
+from dd_lightning.transport.frames import Disconnected
+from dd_lightning.transport.keys import DialKeys
+from dd_lightning.transport.learner_channel import ChannelError, LearnerChannel
+from dd_lightning.transport.rendezvous import Rendezvous, lookup
 
 DIAL_S = 5.0  # bounds each half of one attempt: the rendezvous, and the channel
 REDIAL_S = 0.2

@@ -12,13 +12,16 @@ from typing import Annotated, Any, get_type_hints
 
 import msgspec
 
-from dd_lightning.protocol import Contribution, Layout, Merge, MergeResult, SendFragment, Version
+from dd_lightning.protocol.actions import Merge, MergeResult, SendFragment
+from dd_lightning.protocol.layout import Layout
 from dd_lightning.protocol.messages import (
     OF_A_FRAGMENT,
     BetweenSyncers,
     Contents,
+    Contribution,
     ContributionHeader,
     Count,
+    Version,
 )
 from dd_lightning.theta import PART_NAME
 

@@ -17,9 +17,10 @@ import torch
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import copy_atomically, replacing
-from dd_lightning.protocol import SyncerConfig, TensorInfo
 from dd_lightning.protocol.accounts import element_weighted
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.layout import interleaved, restored_layout
+from dd_lightning.protocol.messages import TensorInfo
 from dd_lightning.protocol.saving.saved_steps import step_of
 from dd_lightning.syncer.checkpoints import cut_file
 from dd_lightning.syncer.folder import list_checkpoints, number_of

@@ -16,8 +16,7 @@ from typing import Any, TypeVar
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.saving.saved_steps import step_of
 from dd_lightning.syncer.history import part_names, read_core, read_history
-from dd_lightning.transport import each_syncer
-from dd_lightning.transport.addresses import whole_run
+from dd_lightning.transport.addresses import each_syncer, whole_run
 
 Key = TypeVar("Key")
 APART = 0.1  # parts whose tokens differ by this share, and by several rounds, have disagreed

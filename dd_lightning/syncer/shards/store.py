@@ -21,8 +21,9 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from dd_lightning.checksums import is_sound
 from dd_lightning.crash_points import reach
 from dd_lightning.files import copy_atomically
-from dd_lightning.protocol import Contribution, Initial, SyncerConfig, WriteCheckpoint
-from dd_lightning.protocol.messages import OF_A_FRAGMENT, Contributed
+from dd_lightning.protocol.actions import WriteCheckpoint
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import OF_A_FRAGMENT, Contributed, Contribution, Initial
 from dd_lightning.syncer.checkpoints import BackgroundCheckpointIO
 from dd_lightning.syncer.fragments import StoredFragments
 from dd_lightning.syncer.history import own_parts
@@ -32,14 +33,10 @@ from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.settings import SyncerSettings
 from dd_lightning.syncer.shards import messages as said
 from dd_lightning.theta import PARTS, read_checkpoint
-from dd_lightning.transport import (
-    Arrival,
-    PayloadError,
-    SyncerChannel,
-    encode_values,
-    part_folder,
-)
-from dd_lightning.transport.addresses import whole_run
+from dd_lightning.transport.addresses import part_folder, whole_run
+from dd_lightning.transport.frames import Arrival
+from dd_lightning.transport.payload import PayloadError, encode_values
+from dd_lightning.transport.syncer_channel import SyncerChannel
 
 log = logging.getLogger(__name__)
 

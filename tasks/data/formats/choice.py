@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 from dd_lightning.errors import SettingError
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.data.fetch import is_url
 from dd_lightning.tasks.data.files import (
     IMAGE_SUFFIXES,

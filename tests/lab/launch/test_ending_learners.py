@@ -10,9 +10,10 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch import check_settings, processes
+from dd_lightning.lab.launch import processes
 from dd_lightning.lab.launch.engine import RunProcesses
 from dd_lightning.lab.launch.processes import Child, Interrupt, end_learners
+from dd_lightning.lab.launch.settings import check_settings
 from tests.support.ray_cluster import ray_environment
 from tests.syncer_process import until
 

@@ -9,9 +9,11 @@ import sys
 import pytest
 
 from dd_lightning.lab.commands import launch, run
-from dd_lightning.lab.launch import Child, ChildFailed, View, result_lines
 from dd_lightning.lab.launch.jobs.logs import DataProgress, failure_reason
-from dd_lightning.records import TAPE, TapeWriter
+from dd_lightning.lab.launch.processes import Child
+from dd_lightning.lab.launch.starter import ChildFailed
+from dd_lightning.lab.launch.view import View, result_lines
+from dd_lightning.records.tape import TAPE, TapeWriter
 
 pytestmark = pytest.mark.unit
 TRACEBACK = """\

@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from dd_lightning.lab.launch import View, check_task
-from dd_lightning.lab.simulate import SimulatedRun
+from dd_lightning.lab.launch.task import check_task
+from dd_lightning.lab.launch.view import View
+from dd_lightning.lab.simulate.run import SimulatedRun
 from dd_lightning.records.live import split_learner
 from tests.simulated_runs import settings_of
 

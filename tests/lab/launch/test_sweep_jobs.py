@@ -15,13 +15,17 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig
 
 from dd_lightning.lab.commands import launch as app
-from dd_lightning.lab.launch import check_settings, check_task, finish_run, sweep
+from dd_lightning.lab.launch import sweep
+from dd_lightning.lab.launch.finish import finish_run
+from dd_lightning.lab.launch.settings import check_settings
 from dd_lightning.lab.launch.sweep import SaysHowToGoOn
+from dd_lightning.lab.launch.task import check_task
 from dd_lightning.lab.launch.view import next_lines
-from dd_lightning.lab.simulate import DataParallelRun, SimulatedRun
-from dd_lightning.records import check_loggers, close_logs, open_logs, read_evaluations
-from dd_lightning.records.loggers import archive_aim_run
+from dd_lightning.lab.simulate.data_parallel import DataParallelRun
+from dd_lightning.lab.simulate.run import SimulatedRun
+from dd_lightning.records.loggers import archive_aim_run, check_loggers, close_logs, open_logs
 from dd_lightning.records.points import RunInfo
+from dd_lightning.records.tape import read_evaluations
 from tests.simulated_runs import TINY, Silent, settings_of
 from tests.unit.test_launch_sweep import launch, runs  # noqa: F401 (fixtures)
 

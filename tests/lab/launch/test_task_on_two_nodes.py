@@ -18,7 +18,7 @@ from torch.utils._pytree import tree_map_only
 from dd_lightning.lab.launch.learner import CHECKPOINTS, Checkpoints, train
 from dd_lightning.learner.shards import local_part
 from dd_lightning.records import read_tape
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.forked import Forked
 from tests.syncer_process import Syncer
 from tests.unit.test_launch_settings import resolved

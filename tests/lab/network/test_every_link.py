@@ -4,8 +4,8 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.network import WanProfile
-from dd_lightning.lab.simulate import Ring
+from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.lab.simulate.data_parallel_time import Ring
 
 pytestmark = pytest.mark.unit
 

@@ -8,13 +8,13 @@ from torch.utils.data import DataLoader
 
 from dd_lightning.cli import main
 from dd_lightning.lab.api import launch
-from dd_lightning.lab.report import read_study, style
+from dd_lightning.lab.report import style
 from dd_lightning.lab.report.figures import draw_loss, draw_set_losses
-from dd_lightning.lab.report.study import Spread, cell
+from dd_lightning.lab.report.study import Spread, cell, read_study
 from dd_lightning.lab.report.study_curves import draw_curves, draw_set_curves
 from dd_lightning.lab.report.study_report import draw_measures, draw_pareto, report_study
-from dd_lightning.records import runs_in
 from dd_lightning.records.running_summary import read_results
+from dd_lightning.records.tape import runs_in
 from tests.lab.launch.training import test_task_habits as habits
 from tests.lab.launch.training.test_task_habits import without_figures  # noqa: F401
 

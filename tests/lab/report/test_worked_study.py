@@ -13,10 +13,10 @@ from contextlib import closing
 import pytest
 
 from dd_lightning.lab.api import load_results
-from dd_lightning.lab.report import read_study
 from dd_lightning.lab.report.aim_view import shown_of
+from dd_lightning.lab.report.study import read_study
 from dd_lightning.lab.report.study_curves import AXES, curve_of
-from dd_lightning.records import runs_in
+from dd_lightning.records.tape import runs_in
 from tests.pages import DOCS, ROOT, arguments_of
 from tests.support.manual_files import write_manual_files
 from tests.sweeps import stamps

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler,
 
 from dd_lightning.lab.api import RunFailed, launch
 from dd_lightning.lab.launch.task import load_trained
-from dd_lightning.lab.simulate import DataParallelRun
+from dd_lightning.lab.simulate.data_parallel import DataParallelRun
 from tests.lab.launch.training import test_task_habits as habits
 from tests.lab.launch.training.test_task_habits import without_figures  # noqa: F401
 

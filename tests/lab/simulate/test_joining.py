@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from dd_lightning.learner import Learner
+from dd_lightning.learner.learner import Learner
 from tests.draws import in_turn
 from tests.integration.test_replay import replayed
 from tests.support.stand_in_runs import FAST, Vectors, play, settings_of

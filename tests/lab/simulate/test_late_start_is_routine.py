@@ -2,7 +2,8 @@
 
 import pytest
 
-from dd_lightning.records import TAPE, read_tape
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import TAPE
 from tests.simulated_runs import QUICK, TINY, simulate
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

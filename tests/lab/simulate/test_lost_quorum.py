@@ -2,8 +2,8 @@
 
 import pytest
 
-from dd_lightning.lab.launch import check_task
-from dd_lightning.lab.simulate import SimulatedRun
+from dd_lightning.lab.launch.task import check_task
+from dd_lightning.lab.simulate.run import SimulatedRun
 from tests.simulated_runs import Silent
 from tests.support.stand_in_runs import FAST, settings_of
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.records import read_evaluations
+from dd_lightning.records.tape import read_evaluations
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 

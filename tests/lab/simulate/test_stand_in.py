@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.lab.network import BITS_PER_BYTE
+from dd_lightning.lab.network.link import BITS_PER_BYTE
 from tests.support.stand_in_runs import FAST, play, settings_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

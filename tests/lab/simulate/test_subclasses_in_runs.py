@@ -1,17 +1,20 @@
 """Whole runs with subclasses of the built-in extensions. One that does nothing learns nothing."""
 
+import pkgutil
+
 import pytest
 import torch
 
-from dd_lightning.algorithm import CODECS
-from dd_lightning.compatibility.deprecated_algorithm import Balanced, Layer, Strided, TensorRuns
+from dd_lightning.algorithm.checks import CODECS
 from dd_lightning.lab.api import launch
 from dd_lightning.lab.launch.task import load_trained, untrained
 from dd_lightning.records import read_tape
 from tests.lab.launch.training.test_task_habits import configured, without_figures  # noqa: F401
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
-BUILT_IN_CODECS = sorted({path.load() for path in CODECS.values()}, key=lambda codec: codec.name)
+BUILT_IN_CODECS = sorted(
+    {pkgutil.resolve_name(path) for path in CODECS.values()}, key=lambda codec: codec.name
+)
 
 
 def run_with(subclass, setting, monkeypatch, **arguments):
@@ -68,10 +71,8 @@ def test_an_outer_optimizers_own_step_is_used(base, monkeypatch):
     assert not has_moved(run_with(Idle, "outer", monkeypatch, lr=1.0))
 
 
-@pytest.mark.filterwarnings("ignore:.*is deprecated; ")
-@pytest.mark.parametrize("base", [Balanced, Layer, Strided, TensorRuns])
-def test_a_fragmenters_own_call_is_used(base, monkeypatch):
-    class BiasApart(base):
+def test_a_fragmenters_own_call_is_used(monkeypatch):
+    class BiasApart:
         def __call__(self, sizes, fragments):
             return [["net.1.bias"], sorted(sizes.keys() - {"net.1.bias"})]
 

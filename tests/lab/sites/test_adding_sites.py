@@ -12,7 +12,13 @@ from dd_lightning.lab.launch.engine import forget_jobs
 from dd_lightning.lab.sites.home import add_site
 from dd_lightning.lab.sites.site_file import SiteFile, site_path
 from dd_lightning.settings.yaml_files import read_stored
-from dd_lightning.transport import add_keys, load_dial_keys, new_keys, read_allowed, revoke_keys
+from dd_lightning.transport.keys import (
+    add_keys,
+    load_dial_keys,
+    new_keys,
+    read_allowed,
+    revoke_keys,
+)
 from tests.sites import write_run
 
 pytestmark = pytest.mark.unit

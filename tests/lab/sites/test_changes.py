@@ -10,14 +10,20 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.commands import join
-from dd_lightning.lab.launch import changes_in, check_settings, read_run, store_changes
 from dd_lightning.lab.launch.configuration.command_line import with_open_keys
 from dd_lightning.lab.launch.configuration.site_settings import parse_entry, sites_of
 from dd_lightning.lab.launch.configuration.syncer_settings import value_at
-from dd_lightning.lab.launch.resuming.extension import refuse_unknown, without_effect
+from dd_lightning.lab.launch.resuming.extension import (
+    changes_in,
+    refuse_unknown,
+    store_changes,
+    without_effect,
+)
 from dd_lightning.lab.launch.resuming.optimizer_settings import OptimizerSettings
 from dd_lightning.lab.launch.resuming.resumed_changes import check_changed_task, completed, record
 from dd_lightning.lab.launch.resuming.steering import OPTIMIZER, STEERABLE
+from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.lab.launch.sweep import read_run
 from dd_lightning.lab.sites.changes import current_settings, write_changes
 from dd_lightning.lab.sites.home import HomeHost
 from dd_lightning.lab.sites.site_file import site_path, write_site_file

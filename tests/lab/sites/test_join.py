@@ -17,7 +17,8 @@ from dd_lightning.lab.sites.home import add_site
 from dd_lightning.lab.sites.site_file import SiteFile, site_path
 from dd_lightning.records.site_reports import final_report
 from dd_lightning.settings.yaml_files import read_stored
-from dd_lightning.transport import locate, revoke_keys
+from dd_lightning.transport.addresses import locate
+from dd_lightning.transport.keys import revoke_keys
 from tests.forked import Forked
 from tests.sites import commands, status_of, write_run
 from tests.slurm_cluster import SlurmCluster

@@ -8,7 +8,7 @@ import pytest
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.lab.sites.runner import SiteRunner
 from dd_lightning.learner.attachment import Attachment
-from dd_lightning.protocol import Released
+from dd_lightning.protocol.messages import Released
 from tests.sites import write_run
 
 pytestmark = pytest.mark.unit

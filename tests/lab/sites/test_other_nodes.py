@@ -7,7 +7,7 @@ from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.sites.runner import SiteRunner
 from dd_lightning.lab.sites.site_file import FileWatch
 from dd_lightning.lab.sites.uplink import Uplink
-from dd_lightning.transport import Ports
+from dd_lightning.transport.addresses import Ports
 from tests.sites import write_run
 
 pytestmark = pytest.mark.unit

@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from dd_lightning.cli import main
 from dd_lightning.lab.sites.background import is_running
 from dd_lightning.settings.yaml_files import read_yaml
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.lab.sites.test_ssh_accounts import debian, home, sshd, written  # noqa: F401 (fixtures)
 from tests.pages import DOCS, arguments_of
 from tests.sites import BIN, commands, status_of

@@ -9,7 +9,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from dd_lightning.lab.sites.site_file import SiteFile
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.sites import BIN, commands
 from tests.support.proxies import forwarder
 from tests.support.streamed_data import document, put, write_texts

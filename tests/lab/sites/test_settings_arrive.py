@@ -13,7 +13,6 @@ import pytest
 import torch
 
 from dd_lightning.lab.commands import launch
-from dd_lightning.lab.launch import check_settings, write_configs
 from dd_lightning.lab.launch.configuration.permissions import JOB_OPTIONS, May, keys_with
 from dd_lightning.lab.launch.configuration.site_settings import OVERRIDABLE, Site, parse_entry
 from dd_lightning.lab.launch.configuration.syncer_settings import syncer_key
@@ -21,7 +20,8 @@ from dd_lightning.lab.launch.jobs.learner_command import learner_command
 from dd_lightning.lab.launch.jobs.syncers import syncer_arguments
 from dd_lightning.lab.launch.learner import train
 from dd_lightning.lab.launch.resuming.steering import STEERABLE, is_among
-from dd_lightning.lab.launch.settings import Experiment, data_share
+from dd_lightning.lab.launch.settings import Experiment, check_settings, data_share
+from dd_lightning.lab.launch.starter import write_configs
 from dd_lightning.lab.launch.task import build_data
 from dd_lightning.lab.sites.home import HomeHost
 from dd_lightning.lab.sites.runner import SiteRunner
@@ -33,10 +33,11 @@ from dd_lightning.lab.sites.site_file import (
     write_site_file,
 )
 from dd_lightning.lab.sites.ssh import ATTACH
-from dd_lightning.learner import Learner
-from dd_lightning.protocol import SyncerConfig, read_struct
+from dd_lightning.learner.learner import Learner
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.syncer.settings import load_config
-from dd_lightning.transport import locate
+from dd_lightning.transport.addresses import locate
 from tests.lab.launch.clusters.test_engine_options import scripts_of
 from tests.lab.sites.test_changes import at_site, resume
 from tests.memory_syncer import memory_syncers

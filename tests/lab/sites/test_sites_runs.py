@@ -9,8 +9,8 @@ import pytest
 
 from dd_lightning.cli import main
 from dd_lightning.lab.sites.site_file import SiteFile, site_path
-from dd_lightning.records import read_account
-from dd_lightning.transport import free_pair
+from dd_lightning.records.data_account import read_account
+from dd_lightning.transport.addresses import free_pair
 from tests.pages import EXAMPLES, README, arguments_of, fenced
 from tests.sites import LOOPBACK, WAIT_S, commands, status_of
 from tests.support.streamed_data import put, write_texts

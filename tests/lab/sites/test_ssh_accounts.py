@@ -18,7 +18,7 @@ from dd_lightning.lab.launch.configuration.site_settings import Site
 from dd_lightning.lab.sites import remote_shell, ssh
 from dd_lightning.lab.sites.site_file import site_path
 from dd_lightning.lab.sites.ssh import ATTACH, CHECK, STOP, SshSite
-from dd_lightning.transport import Ports, free_pair
+from dd_lightning.transport.addresses import Ports, free_pair
 from tests.netns.test_sites import debian  # noqa: F401 (a fixture)
 from tests.sites import commands, settings_of, write_run
 from tests.support.streamed_data import put

@@ -14,7 +14,7 @@ import pytest
 from dd_lightning.cli import main
 from dd_lightning.lab.launch.task import load_trained
 from dd_lightning.syncer.history import read_history
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.pages import DOCS, arguments_of
 from tests.sites import commands, status_of
 from tests.startup.quick_imports import python_path

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from dd_lightning.learner import Learner
+from dd_lightning.learner.learner import Learner
 from dd_lightning.records import read_tape
 from tests.learner.state.test_state_at_the_end import Manual, alone, fit
 from tests.support.loops import LOOPS, Net, Rows

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dd_lightning
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from tests.forked import Forked
 from tests.socket_run import run_over_sockets
 

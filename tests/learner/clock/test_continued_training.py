@@ -7,8 +7,8 @@ import contextlib
 import pytest
 import torch
 
-from dd_lightning.learner import Learner
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.learner import Learner
+from dd_lightning.protocol.config import SyncerConfig
 from tests.memory_syncer import memory_syncers
 from tests.support.loops import ADDRESS, Net
 from tests.syncer_process import until

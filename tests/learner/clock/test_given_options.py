@@ -5,9 +5,9 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, OneCycleLR, SequentialLR
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
 from dd_lightning.learner.clock.given_options import compare_options
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.memory_syncer import memory_syncers
 from tests.pages import DOCS, fenced
 from tests.trainers import QUIET, Regression, loader

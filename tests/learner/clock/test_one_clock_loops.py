@@ -12,8 +12,8 @@ import pytest
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from dd_lightning.learner import Learner
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.learner import Learner
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.records import read_tape
 from tests.forked import FORKS
 from tests.support.loops import ADDRESS, LOOPS, ROWS, Net, Rows

@@ -7,9 +7,9 @@ import copy
 import pytest
 import torch
 
-from dd_lightning.learner import Learner
+from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.optimizers import reset_state
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from tests.memory_syncer import memory_syncers
 from tests.support.loops import ADDRESS, Net
 from tests.trainers import assert_equal, values

@@ -10,11 +10,12 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, Subset, WeightedRandomSampler
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy, Learner
 from dd_lightning.learner.checks.refits import FINISHED
 from dd_lightning.learner.data import seeking
 from dd_lightning.learner.errors import CheckpointRefused
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.memory_syncer import memory_syncers
 from tests.support.loops import ADDRESS
 from tests.support.preempted_site import wait_for_report

@@ -4,7 +4,8 @@ import pytest
 import torch
 
 from dd_lightning import Learner
-from dd_lightning.algorithm import PIECE, few_bits, rounding
+from dd_lightning.algorithm import few_bits, rounding
+from dd_lightning.algorithm.sums import PIECE
 from dd_lightning.learner.exchange.joining import Joining
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

@@ -9,21 +9,22 @@ import torch
 from msgspec.structs import replace
 
 from dd_lightning.learner import comm as comm_module
-from dd_lightning.protocol import (
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.learner_link import LearnerLink
+from dd_lightning.protocol.messages import (
     Contribution,
     Fragment,
     Initial,
     Join,
-    LearnerLink,
     Progress,
     Pull,
     Rejoin,
-    SyncerConfig,
     TensorInfo,
     Welcome,
 )
-from dd_lightning.transport import Arrival, Disconnected, PayloadCodec, ReceivedVersions
-from dd_lightning.transport.payload import encode_values
+from dd_lightning.transport.frames import Arrival, Disconnected
+from dd_lightning.transport.payload import PayloadCodec, encode_values
+from dd_lightning.transport.versions import ReceivedVersions
 from tests.unit.test_learner_link import JOIN, WELCOME
 
 pytestmark = pytest.mark.unit

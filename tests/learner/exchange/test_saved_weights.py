@@ -5,7 +5,7 @@ import time
 import pytest
 import torch
 
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from tests.memory_syncer import memory_syncers
 from tests.support.loops import LOOPS, ROWS, SAVED_AT, Net, Rows, plain
 

@@ -10,9 +10,10 @@ import torch
 from torch.utils.data import DataLoader
 
 from dd_lightning.errors import SettingError
-from dd_lightning.learner import DecoupledDiLoCoStrategy, Learner
 from dd_lightning.learner.guesses.awaited_epoch import may_await_epoch
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.memory_syncer import memory_syncers
 from tests.support import loops
 from tests.support.loops import ADDRESS, Net, Rows
@@ -97,7 +98,7 @@ def test_an_ordinary_late_learner_says_how_it_begins_and_warns_of_nothing(runnin
 def test_a_teacher_in_hugging_faces_trainer(running, weights):
     import transformers
 
-    from dd_lightning.learner import DecoupledDiLoCoCallback
+    from dd_lightning.learner.loops.huggingface import DecoupledDiLoCoCallback
 
     class Teacher(transformers.TrainerCallback):
         def on_train_begin(self, *_, model, **parts):

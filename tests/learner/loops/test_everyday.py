@@ -16,8 +16,11 @@ from lightning.fabric import Fabric
 from torch import nn
 from torch.utils.data import DataLoader, random_split
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, Learner, Options, folders
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner import Options, folders
+from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.loops.fabric import FabricStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
 from dd_lightning.protocol.learner_core import LearnerCore
 from tests.memory_syncer import memory_syncers
@@ -117,7 +120,7 @@ def trainer(name, train, held_out, probe):
 def hugging_face(name, train, held_out, probe):
     import transformers
 
-    from dd_lightning.learner import DecoupledDiLoCoCallback
+    from dd_lightning.learner.loops.huggingface import DecoupledDiLoCoCallback
 
     class During(transformers.TrainerCallback):
         def on_pre_optimizer_step(self, *_, model, **parts):

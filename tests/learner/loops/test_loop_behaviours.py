@@ -12,16 +12,14 @@ from lightning.fabric import Fabric
 from torch.utils.data import DataLoader, IterableDataset, random_split
 
 import dd_lightning
-from dd_lightning.learner import (
-    CannotTakePart,
-    DecoupledDiLoCoStrategy,
-    FabricStrategy,
-    Learner,
-    ModelValues,
-)
+from dd_lightning.learner import CannotTakePart
 from dd_lightning.learner.data.divided_twice import check_division
 from dd_lightning.learner.data.sharding import DataSlot
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.loops.fabric import FabricStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.learner.values import ModelValues
+from dd_lightning.protocol.config import SyncerConfig
 from tests.support.loops import ADDRESS, Net
 from tests.trainers import QUIET, WAIT_S, assert_equal, run_threads, values
 

@@ -14,11 +14,13 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 import dd_lightning
-from dd_lightning.learner import CannotTakePart, Learner
+from dd_lightning.learner import CannotTakePart
 from dd_lightning.learner.clock.schedulers import WatchedSchedule
 from dd_lightning.learner.clock.schedules import Schedules
 from dd_lightning.learner.counting import TokenCounter
-from dd_lightning.protocol import SyncerConfig, TakeCut
+from dd_lightning.learner.learner import Learner
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import TakeCut
 from tests.support import loops
 from tests.support.loops import ADDRESS, LOOPS, ROWS, SAVED_AT, Net, Rows
 from tests.trainers import WAIT_S, assert_equal, run_threads, values

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.nn.utils import parameters_to_vector
 
-from dd_lightning.learner import Learner
+from dd_lightning.learner.learner import Learner
 from dd_lightning.protocol.ending import RunEnding
 from tests.support import virtual_scripts
 from tests.support.virtual_scripts import Events, VirtualRun

@@ -14,8 +14,11 @@ from lightning.pytorch.tuner import Tuner
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
-from dd_lightning.learner import CannotTakePart, DecoupledDiLoCoStrategy, cut_path
-from dd_lightning.protocol import SyncerConfig, TakeCut
+from dd_lightning.learner import CannotTakePart
+from dd_lightning.learner.cuts import cut_path
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import TakeCut
 from tests.trainers import QUIET, WAIT_S, Regression, assert_equal, loader, values
 
 pytestmark = [

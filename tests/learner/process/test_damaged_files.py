@@ -9,11 +9,12 @@ import torch.distributed.checkpoint as dcp
 
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.launch.learner import SLOT_FILE, wanted_slot
-from dd_lightning.learner import DecoupledDiLoCoStrategy, checkpoints
+from dd_lightning.learner import checkpoints
 from dd_lightning.learner.exchange.unsent import hand_in
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.options import Options
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.support import loops
 from tests.trainers import QUIET, Regression, loader
 

@@ -6,8 +6,8 @@ import lightning.pytorch as pl
 import pytest
 import torch
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.trainers import QUIET, Regression, loader
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

@@ -13,8 +13,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.support import loops
 from tests.syncer_process import RUN_S, Syncer, until
 from tests.trainers import QUIET, WAIT_S, Regression, loader
@@ -90,7 +90,7 @@ def test_a_training_without_a_signal_gives_the_handlers_back(syncer):
 
 def test_hugging_faces_trainer_saves_and_passes_over_a_half_written_checkpoint(syncer, tmp_path):
     transformers = pytest.importorskip("transformers")
-    from dd_lightning.learner import DecoupledDiLoCoCallback
+    from dd_lightning.learner.loops.huggingface import DecoupledDiLoCoCallback
 
     steps = []
 
@@ -125,7 +125,7 @@ import os, signal, sys
 import lightning.pytorch as pl
 from lightning.pytorch.demos.boring_classes import BoringModel, RandomDataset
 from torch.utils.data import DataLoader
-from dd_lightning.learner import DecoupledDiLoCoStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 
 class Model(BoringModel):
     def on_train_batch_start(self, *_):

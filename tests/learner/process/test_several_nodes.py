@@ -16,9 +16,9 @@ import pytest
 import torch
 from torch.distributed.fsdp import fully_shard
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.records import read_tape
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.forked import Forked
 from tests.syncer_process import Syncer, until
 from tests.trainers import QUIET, Regression, loader

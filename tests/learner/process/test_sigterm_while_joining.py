@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from dd_lightning.learner.session import LearnerSession
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from tests.support.loops import LOOPS, Net, Rows
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

@@ -7,8 +7,9 @@ import pytest
 import torch
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy, Learner
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
+from dd_lightning.protocol.config import SyncerConfig
 from tests.socket_run import run_over_sockets
 from tests.support import stateful as s
 from tests.trainers import QUIET, Regression, loader, values

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from dd_lightning import Learner
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from tests.socket_run import run_over_sockets
 from tests.startup.quick_imports import python_path
 from tests.support import stateful as s

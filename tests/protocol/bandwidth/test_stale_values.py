@@ -3,7 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.protocol import LearnerCore, SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.learner_core import LearnerCore
 from tests.unit.test_learner_core import Scalars, fragment
 
 pytestmark = pytest.mark.unit

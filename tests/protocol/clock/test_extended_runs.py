@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.protocol import SyncerCore
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests.scripted_core import TOKENS, ScriptedCore
 
 pytestmark = pytest.mark.unit

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from dd_lightning.protocol import Progress
+from dd_lightning.protocol.messages import Progress
 from tests.draws import each_seed
 from tests.fleet import Fleet, Spec, of_a_large_model
 from tests.fleet_plans import draw_plan, strike

@@ -9,10 +9,13 @@ from itertools import groupby
 import pytest
 
 from dd_lightning.algorithm.merge import Adaptive, Average, Whitened, WhitenedAverage
-from dd_lightning.protocol import MergeResult, SyncerConfig, SyncerCore, TensorInfo
+from dd_lightning.protocol.actions import MergeResult
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.defaults import merge_choice
 from dd_lightning.protocol.defaults.merge_choice import Choice, expected_s, rule_of
 from dd_lightning.protocol.defaults.merge_cost import MergeCost
+from dd_lightning.protocol.messages import TensorInfo
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dd_lightning.protocol import SyncerConfig
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.defaults.older_learners import taken_back
 from tests.scripted_core import ScriptedCore
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dd_lightning.protocol import Initial, Progress, TensorInfo, Welcome
 from dd_lightning.protocol.actions import SetInitial
 from dd_lightning.protocol.delivery.first_download import LEAST_ELEMENTS
+from dd_lightning.protocol.messages import Initial, Progress, TensorInfo, Welcome
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit

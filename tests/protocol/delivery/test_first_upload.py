@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.protocol import Initial, Progress, SendInitial, TensorInfo
+from dd_lightning.protocol.messages import Initial, Progress, SendInitial, TensorInfo
 from tests.fleet import Fleet
 from tests.fleet_donors import DonatingFleet
 from tests.fleet_learner import Spec

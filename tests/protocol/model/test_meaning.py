@@ -9,10 +9,19 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.protocol import Join, Refused, SyncerConfig, SyncerCore, TensorInfo, Welcome
 from dd_lightning.protocol.actions import Send
-from dd_lightning.protocol.messages import FilesWanted, Progress, SlotGiven
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.messages import (
+    FilesWanted,
+    Join,
+    Progress,
+    Refused,
+    SlotGiven,
+    TensorInfo,
+    Welcome,
+)
 from dd_lightning.protocol.model import model_files
+from dd_lightning.protocol.syncer_core import SyncerCore
 
 pytestmark = pytest.mark.property
 CONFIG = SyncerConfig.load({"learners": 3, "algorithm": {"fragments": 1}})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.protocol import Progress, Remark
+from dd_lightning.protocol.messages import Progress, Remark
 from dd_lightning.protocol.model.remarks import MOST_REMARKS
 from tests.fleet import Fleet, Spec
 

@@ -12,11 +12,14 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from dd_lightning.protocol import LearnerCore, LearnerLink, SyncerConfig, SyncerCore
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import learner_link as link_
 from dd_lightning.protocol import messages as msg
 from dd_lightning.protocol.clock.follower import Follower
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.learner_core import LearnerCore
+from dd_lightning.protocol.learner_link import LearnerLink
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests.fleet_learner import Toy
 from tests.support.token_judge import Judge, union
 

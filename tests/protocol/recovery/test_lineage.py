@@ -2,8 +2,8 @@
 
 import pytest
 
-from dd_lightning.protocol import Contribution, ContributionHeader, Merge
-from dd_lightning.protocol.messages import Contents
+from dd_lightning.protocol.actions import Merge
+from dd_lightning.protocol.messages import Contents, Contribution, ContributionHeader
 from dd_lightning.protocol.recovery.lineage import Lineage, Weights
 from dd_lightning.syncer.history import CheckpointInfo, thinned
 

@@ -9,8 +9,9 @@ import pytest
 import torch
 from torch import nn
 
-from dd_lightning.learner import ModelValues
-from dd_lightning.protocol import SendFragment, build_layout
+from dd_lightning.learner.values import ModelValues
+from dd_lightning.protocol.actions import SendFragment
+from dd_lightning.protocol.layout import build_layout
 from dd_lightning.protocol.safeguards.guard import Guard, Measured
 from tests.syncer_jobs import config_of, contribution, job, module_of, module_with
 

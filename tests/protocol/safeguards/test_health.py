@@ -8,7 +8,8 @@ import re
 
 import pytest
 
-from dd_lightning.protocol import MergeResult, Progress
+from dd_lightning.protocol.actions import MergeResult
+from dd_lightning.protocol.messages import Progress
 from dd_lightning.records import summarize
 from tests.fleet import Fleet, MessageFault
 from tests.fleet_learner import Spec

@@ -5,10 +5,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from dd_lightning.learner import Dialer
-from dd_lightning.learner.comm import CommThread
-from dd_lightning.protocol import JoinState, Pong, Refused, Timeouts, Verdict
-from dd_lightning.transport import Arrival, Disconnected, KeyRefused, ProtocolMismatch
+from dd_lightning.learner.comm import CommThread, Dialer
+from dd_lightning.protocol.config import Timeouts
+from dd_lightning.protocol.learner_core import JoinState
+from dd_lightning.protocol.messages import Pong, Refused, Verdict
+from dd_lightning.transport.frames import Arrival, Disconnected
+from dd_lightning.transport.learner_channel import KeyRefused
+from dd_lightning.transport.rendezvous import ProtocolMismatch
 from tests.unit.test_learner_link import WELCOME, attached, new_link
 
 pytestmark = pytest.mark.unit

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from dd_lightning.algorithm import as_source, build_outer_optimizer, measure_step
+from dd_lightning.algorithm.outer import build_outer_optimizer, measure_step
+from dd_lightning.algorithm.sums import as_source
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit

@@ -2,8 +2,9 @@
 
 import pytest
 
-from dd_lightning.protocol import SyncerCore, WriteCheckpoint
+from dd_lightning.protocol.actions import WriteCheckpoint
 from dd_lightning.protocol.saving.checkpoints import Checkpoints
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit

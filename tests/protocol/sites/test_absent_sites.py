@@ -10,18 +10,14 @@ import pytest
 
 from dd_lightning.cli import main
 from dd_lightning.lab.sites.uplink import Uplink
-from dd_lightning.protocol import Join, TensorInfo
+from dd_lightning.protocol.messages import Join, TensorInfo
 from dd_lightning.records.site_reports import UNREACHED, SiteReport
 from dd_lightning.syncer.site_news import sizes_on_tape
-from dd_lightning.transport import (
-    LearnerChannel,
-    free_pair,
-    load_dial_keys,
-    lookup,
-    new_keys,
-    parse_address,
-    rendezvous,
-)
+from dd_lightning.transport import rendezvous
+from dd_lightning.transport.addresses import free_pair, parse_address
+from dd_lightning.transport.keys import load_dial_keys, new_keys
+from dd_lightning.transport.learner_channel import LearnerChannel
+from dd_lightning.transport.rendezvous import lookup
 from tests.sites import status_of
 from tests.support.servers import get
 from tests.syncer_learner import ScriptedLearner

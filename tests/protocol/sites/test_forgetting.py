@@ -9,10 +9,12 @@ from bench_fleet import measure
 from msgspec.structs import replace
 from virtual_fleet import Fleet, Setting
 
-from dd_lightning.protocol import Refused, Send, SyncerCore, Welcome
 from dd_lightning.protocol.accounts import FORGOTTEN
+from dd_lightning.protocol.actions import Send
+from dd_lightning.protocol.messages import Refused, Welcome
 from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.sites.forgetting import MOST_REPLACED
+from dd_lightning.protocol.syncer_core import SyncerCore
 
 pytestmark = pytest.mark.property
 SMALL = {"parameters": 1e8, "step_s": 2.0, "merge_s": 0.0}

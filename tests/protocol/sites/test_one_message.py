@@ -2,9 +2,9 @@
 
 import pytest
 
-from dd_lightning.protocol import SyncerCore
 from dd_lightning.protocol import messages as msg
 from dd_lightning.protocol.sites.site_states import CRASHED, LEFT, STOPPED
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit

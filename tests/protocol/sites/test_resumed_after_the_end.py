@@ -2,7 +2,8 @@
 
 import pytest
 
-from dd_lightning.protocol import Done, SyncerCore
+from dd_lightning.protocol.actions import Done
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit

@@ -11,7 +11,7 @@ import torch
 from dd_lightning.cli import main
 from dd_lightning.commands.export import find_checkpoints
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol import SyncerCore
+from dd_lightning.protocol.syncer_core import SyncerCore
 from dd_lightning.syncer.history import read_core, read_history
 from dd_lightning.syncer.parts import with_parts
 from dd_lightning.syncer.shards.migration import migrate

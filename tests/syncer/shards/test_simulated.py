@@ -6,7 +6,8 @@ import pytest
 
 from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
-from dd_lightning.records import read_evaluations, read_tape
+from dd_lightning.records import read_tape
+from dd_lightning.records.tape import read_evaluations
 from tests.simulated_runs import settings_of, simulate
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dd_lightning.records import Account, read_account
+from dd_lightning.records.data_account import Account, read_account
 from dd_lightning.tasks.data.records import BadSample, Inspector, Record
 
 pytestmark = pytest.mark.unit

@@ -13,7 +13,8 @@ from dd_lightning.records.site_reports import SiteReport
 from dd_lightning.tasks.data import fetch, hub_datasets
 from dd_lightning.tasks.models import hub
 from dd_lightning.tasks.streaming import TextStreamDataModule
-from dd_lightning.transport import Address, proxies
+from dd_lightning.transport import proxies
+from dd_lightning.transport.addresses import Address
 from tests.support.proxies import forwarder
 from tests.support.streamed_data import write_texts
 

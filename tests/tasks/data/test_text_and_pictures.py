@@ -11,7 +11,7 @@ import pytest
 from PIL import Image, ImageOps, PngImagePlugin
 
 from dd_lightning.errors import SettingError
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.data.encodings import check_encoding
 from dd_lightning.tasks.data.files import File
 from dd_lightning.tasks.data.images import ImageFormats, decode_image

@@ -13,7 +13,7 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from dd_lightning.learner.shards import local_part
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.small_models import (
     QUICK,
     SMALL,

@@ -14,9 +14,10 @@ from PIL import Image
 
 from dd_lightning.cli import main
 from dd_lightning.lab.commands.estimate_model import trained_tensors
-from dd_lightning.lab.launch import check_settings, load_trained
-from dd_lightning.lab.report import report_run
-from dd_lightning.records import read_evaluations, read_events
+from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.lab.launch.task import load_trained
+from dd_lightning.lab.report.page import report_run
+from dd_lightning.records.tape import read_evaluations, read_events
 from tests.simulated_runs import QUICK, Silent, prepare
 from tests.small_models import COLOURS, small
 from tests.support.streamed_data import encoded, put, tar_of, write_texts

@@ -6,11 +6,8 @@ import pytest
 import torch
 
 from dd_lightning.tasks.data import images
-from dd_lightning.tasks.streaming import (
-    CaptionStreamDataModule,
-    ClassStreamDataModule,
-    class_names,
-)
+from dd_lightning.tasks.streaming import CaptionStreamDataModule, ClassStreamDataModule
+from dd_lightning.tasks.streaming.sources import class_names
 from tests.support.streamed_data import (
     attached,
     document,

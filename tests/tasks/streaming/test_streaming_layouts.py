@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.data.fetch import open_file
 from dd_lightning.tasks.data.files import File, by_role, list_files
 from dd_lightning.tasks.data.formats import reading

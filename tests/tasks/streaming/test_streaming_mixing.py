@@ -12,7 +12,7 @@ import pytest
 import torch
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors, trainers
 
-from dd_lightning.records import Account
+from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.data import encoder, images
 from dd_lightning.tasks.data.texts import TextFormats
 from dd_lightning.tasks.streaming import CaptionStreamDataModule as Captions

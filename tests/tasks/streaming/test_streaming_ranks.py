@@ -12,9 +12,9 @@ import lightning.pytorch as pl
 import pytest
 import torch
 
-from dd_lightning.records import read_account
+from dd_lightning.records.data_account import read_account
 from dd_lightning.tasks.streaming import TextStreamDataModule
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.support.streamed_data import document, numbers_in, word_tokenizer, write_texts
 
 pytestmark = [

@@ -16,7 +16,7 @@ import pytest
 import torch
 import zstandard
 
-from dd_lightning.records import read_account
+from dd_lightning.records.data_account import read_account
 from dd_lightning.tasks.data import texts
 from dd_lightning.tasks.data.files import File
 from dd_lightning.tasks.data.records import Part

@@ -11,15 +11,10 @@ from dd_lightning.lab.launch.engine import syncer_job
 from dd_lightning.lab.launch.jobs.syncers import KEYS
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.supervision import syncer_role
-from dd_lightning.transport import (
-    OPERATOR,
-    OperatorChannel,
-    key_file,
-    load_dial_keys,
-    locate,
-    lookup,
-    part_folder,
-)
+from dd_lightning.transport.addresses import locate, part_folder
+from dd_lightning.transport.keys import OPERATOR, key_file, load_dial_keys
+from dd_lightning.transport.learner_channel import OperatorChannel
+from dd_lightning.transport.rendezvous import lookup
 
 ASK_S = 5.0  # the timeout of a request to a syncer
 LOOK_S = 0.5  # the pause between two polls

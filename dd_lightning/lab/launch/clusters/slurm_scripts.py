@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.lab.launch.clusters.job_memory import with_learner_memory
 from dd_lightning.lab.launch.clusters.syncer_job import syncer_options
 from dd_lightning.lab.launch.engine import RunProcesses, learner_job, syncer_job

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from dd_lightning.lab.launch.clusters.job_memory import has_half_weights, with_memory
 from dd_lightning.lab.launch.configuration.syncer_settings import value_at
 from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.protocol import AUTO, SyncerConfig
+from dd_lightning.protocol.config import AUTO, SyncerConfig
 
 EVALUATOR_BYTES_A_PARAMETER = 12  # its model, the checkpoint that it loads, and activations
 EVALUATOR_BYTES_IF_FROZEN = 8  # the checkpoint lacks a frozen parameter

@@ -10,12 +10,12 @@ import re
 import sys
 from collections.abc import Iterable, Sequence
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.files import is_url
 from dd_lightning.lab.launch.configuration.permissions import FILES, May, permissions_of
 from dd_lightning.lab.launch.configuration.syncer_settings import GROUP, SHARED, stored_key
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.settings.overrides import setting_as_typed
 
 FOLDERS = ("hydra.run.dir", "hydra.sweep.dir")

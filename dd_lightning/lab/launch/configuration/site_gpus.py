@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 
 # Dense TFLOP/s in bfloat16, and GB of memory as a learner reports them. The names are SkyPilot's.
 KINDS = {

@@ -10,14 +10,14 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.files import is_url
 from dd_lightning.lab.launch.configuration.site_gpus import GPUS_PER_NODE, Gpus, nodes_of, read_gpus
-from dd_lightning.protocol import read_struct
+from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.settings.masking import ARGUMENTS, bare_url
 from dd_lightning.settings.yaml_files import parse_yaml, read_text
-from dd_lightning.transport import parse_address
+from dd_lightning.transport.addresses import parse_address
 
 SITES = "sites"  # launcher.name
 PRESET_DEVICES = (1, 2)  # of the groups in conf/learner

@@ -12,7 +12,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol import SyncerConfig, check_keys
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.read_settings import check_keys
 
 GROUP = "syncer"
 SHARED = ("algorithm", "timeouts", "learners", "seed")  # the experiment has them by the same names

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from dd_lightning.commands import OneLineParser
+from dd_lightning.commands.parsing import OneLineParser
 
 
 def make_parser() -> OneLineParser:

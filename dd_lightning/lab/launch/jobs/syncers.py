@@ -12,9 +12,9 @@ from pathlib import Path
 
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.protocol.saving.checkpoint_interval import DISK_RATE
-from dd_lightning.syncer import list_checkpoints
-from dd_lightning.transport import ALLOWED_FILE, SYNCER_FILE, part_folder, parts_in
-from dd_lightning.transport.addresses import PORTS_A_SYNCER, with_later_port
+from dd_lightning.syncer.folder import list_checkpoints
+from dd_lightning.transport.addresses import PORTS_A_SYNCER, part_folder, parts_in, with_later_port
+from dd_lightning.transport.keys import ALLOWED_FILE, SYNCER_FILE
 
 SYNCER_CONFIG = "syncer.yaml"  # what the syncers are started with
 KEYS = "keys"  # folder, where launcher.keys=true

@@ -29,7 +29,7 @@ from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import CONFIG, SYNCER_CONFIG
 from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
-from dd_lightning.records import SUMMARY
+from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.yaml_files import read_stored, write_stored
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.lab.launch.configuration.permissions import OPTIMIZER
 from dd_lightning.lab.launch.configuration.site_settings import sites_of
 from dd_lightning.lab.launch.configuration.syncer_settings import MAX_STEPS, value_at
@@ -22,9 +22,9 @@ from dd_lightning.lab.launch.resuming.steering import (
     of_site,
 )
 from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.protocol import AUTO
+from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
-from dd_lightning.records import TAPE, TapeWriter, last_second
+from dd_lightning.records.tape import TAPE, TapeWriter, last_second
 from dd_lightning.settings.masking import mask
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.status import without_paths

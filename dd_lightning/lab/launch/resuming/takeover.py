@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 
 import yaml
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.files import local_path, write_atomically
 from dd_lightning.lab.launch.jobs.syncers import SYNCER_CONFIG, make_folders
 from dd_lightning.lab.launch.starter import CONFIG
 from dd_lightning.lab.launch.view import setting_as_typed
-from dd_lightning.records import SUMMARY
+from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.masking import bare_url
 from dd_lightning.syncer.folder import RunLock, read_started
 from dd_lightning.syncer.history import read_history
@@ -31,8 +31,7 @@ from dd_lightning.syncer.mirror_seal import (
     unseal,
 )
 from dd_lightning.syncer.parts import syncer_folders
-from dd_lightning.transport import parts_in
-from dd_lightning.transport.addresses import part_name
+from dd_lightning.transport.addresses import part_name, parts_in
 
 if TYPE_CHECKING:
     from dd_lightning.syncer.mirror import Contents, Mirror

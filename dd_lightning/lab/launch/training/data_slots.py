@@ -8,7 +8,7 @@ from typing import Any
 
 import lightning.pytorch as pl
 
-from dd_lightning.learner import restore_rng, rng_states
+from dd_lightning.learner.checkpoints import restore_rng, rng_states
 
 log = logging.getLogger(__name__)
 

@@ -14,13 +14,13 @@ import lightning.pytorch as pl
 from lightning.pytorch.strategies import SingleDeviceStrategy
 from torch.utils.data import DataLoader
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.lab.launch.settings import Experiment
 from dd_lightning.lab.launch.task import build_module, check_task, takes_slots
 from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.tar_shards import is_pipeline
 from dd_lightning.own_trainer import own_trainer
-from dd_lightning.protocol import read_struct
+from dd_lightning.protocol.read_settings import read_struct
 
 
 def steps_of_epochs(values: Mapping[str, Any]) -> int:

@@ -9,7 +9,7 @@ from typing import Any
 
 from dd_lightning.lab.launch.callbacks import callbacks_of_run
 from dd_lightning.lab.launch.settings import learner_values
-from dd_lightning.learner import Learner
+from dd_lightning.learner.learner import Learner
 from dd_lightning.settings.yaml_files import read_yaml
 
 

@@ -13,8 +13,8 @@ from lightning.pytorch.plugins.io import TorchCheckpointIO
 from lightning.pytorch.utilities.exceptions import MisconfigurationException
 from torch import Tensor
 
-from dd_lightning.lab.launch import Settings, build_data, build_module
-from dd_lightning.lab.launch.task import has_ddp_samples, takes_slots
+from dd_lightning.lab.launch.settings import Settings
+from dd_lightning.lab.launch.task import build_data, build_module, has_ddp_samples, takes_slots
 from dd_lightning.lab.launch.training.task_cautions import TaskCautions, averagers, shared_cautions
 from dd_lightning.lab.launch.training.task_trainer import is_plain, task_trainer
 from dd_lightning.lab.simulate.ddp.collectives import ThreadGroup
@@ -22,8 +22,7 @@ from dd_lightning.lab.simulate.ddp.own_data import run_hooks_alone
 from dd_lightning.lab.simulate.ddp.own_randomness import OwnRandomness
 from dd_lightning.lab.simulate.ddp.strategy import AverageGradients, MemberStrategy
 from dd_lightning.lab.simulate.time import RandomState
-from dd_lightning.learner import TokenCounter
-from dd_lightning.learner.counting import tensors_of
+from dd_lightning.learner.counting import TokenCounter, tensors_of
 from dd_lightning.learner.data.sharding import DataSlot
 
 INDIVISIBLE = (

@@ -9,8 +9,9 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch import RunProcesses, check_settings
 from dd_lightning.lab.launch.clusters.slurm_scripts import FATE, BatchScripts, sbatch_options
+from dd_lightning.lab.launch.engine import RunProcesses
+from dd_lightning.lab.launch.settings import check_settings
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

@@ -8,9 +8,10 @@ import pytest
 import torch
 
 from dd_lightning.lab.commands import estimate
-from dd_lightning.lab.launch import RunProcesses, check_settings
 from dd_lightning.lab.launch.clusters.job_memory import with_learner_memory
+from dd_lightning.lab.launch.engine import RunProcesses
 from dd_lightning.lab.launch.resuming.extension import changes_in, with_changes, without_effect
+from dd_lightning.lab.launch.settings import check_settings
 from dd_lightning.lab.launch.slurm import Slurm
 from dd_lightning.lab.launch.task import count_parameters
 from tests.lab.launch.clusters.test_engine_options import scripts_of

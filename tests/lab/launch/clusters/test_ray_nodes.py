@@ -10,7 +10,8 @@ from unittest.mock import patch
 import psutil
 import pytest
 
-from dd_lightning.lab.launch import RunProcesses, check_settings
+from dd_lightning.lab.launch.engine import RunProcesses
+from dd_lightning.lab.launch.settings import check_settings
 from tests.support.ray_cluster import ray_environment
 from tests.unit.test_launch_settings import resolved
 

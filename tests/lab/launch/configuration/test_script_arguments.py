@@ -2,9 +2,9 @@
 
 import pytest
 
-from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.launch.configuration.script_arguments import command_line, warning_of_dropped
 from dd_lightning.lab.launch.configuration.site_settings import with_sites
+from dd_lightning.lab.launch.settings import check_settings
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

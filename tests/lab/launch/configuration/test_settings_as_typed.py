@@ -6,8 +6,9 @@ import math
 
 import pytest
 
-from dd_lightning.algorithm import CODECS, NoCodec, check_kind
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.algorithm.checks import CODECS, check_kind
+from dd_lightning.algorithm.codecs import NoCodec
+from dd_lightning.protocol.config import SyncerConfig
 
 pytestmark = pytest.mark.unit
 

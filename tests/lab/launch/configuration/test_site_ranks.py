@@ -5,10 +5,10 @@ import yaml
 from hydra import compose, initialize_config_module
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.launch.configuration.site_ranks import values_of, with_kept_ranks
 from dd_lightning.lab.launch.configuration.site_settings import with_ranks, with_sites
 from dd_lightning.lab.launch.resuming.extension import with_changes
+from dd_lightning.lab.launch.settings import check_settings
 from dd_lightning.lab.sites.site_file import settings_of_site, site_path
 
 pytestmark = pytest.mark.unit

@@ -11,19 +11,18 @@ import yaml
 from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.commands.run import to_overrides
-from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.launch.configuration.site_settings import (
     parse_entry,
     shares_of,
     sites_of,
     with_sites,
 )
-from dd_lightning.lab.launch.settings import data_share
+from dd_lightning.lab.launch.settings import check_settings, data_share
 from dd_lightning.lab.launch.sweep import job_mirror
 from dd_lightning.lab.sites.remote_shell import remote_script
 from dd_lightning.lab.sites.site_file import SiteFile, site_path
 from dd_lightning.learner.options import check_codec
-from dd_lightning.records import Account, read_account
+from dd_lightning.records.data_account import Account, read_account
 from dd_lightning.records.site_reports import SiteReports, final_report
 from dd_lightning.transport.keys import read_allowed
 from tests.pages import DOCS, fenced

@@ -9,19 +9,14 @@ import pytest
 import dd_lightning
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.commands.run import to_overrides
-from dd_lightning.lab.launch import (
-    changes_in,
-    check_command_line,
-    check_settings,
-    read_run,
-    store_changes,
-    without_effect,
-    write_configs,
-)
-from dd_lightning.lab.launch.configuration.command_line import with_open_keys
+from dd_lightning.lab.launch.configuration.command_line import check_command_line, with_open_keys
 from dd_lightning.lab.launch.configuration.site_settings import with_sites
 from dd_lightning.lab.launch.configuration.syncer_settings import ALIASES, OPEN, REFUSED, value_at
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.lab.launch.resuming.extension import changes_in, store_changes, without_effect
+from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.lab.launch.starter import write_configs
+from dd_lightning.lab.launch.sweep import read_run
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.syncer.resuming import continued
 from dd_lightning.syncer.settings import load_config

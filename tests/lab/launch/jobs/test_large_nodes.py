@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from dd_lightning.host import cores, gpus
-from dd_lightning.lab.launch import inner_of
 from dd_lightning.lab.launch.jobs.devices import devices_of
+from dd_lightning.lab.launch.learner import inner_of
 from tests.small_models import small
 
 pytestmark = pytest.mark.unit

@@ -8,16 +8,12 @@ import os
 import pytest
 import torch
 
-from dd_lightning.lab.launch import (
-    check_settings,
-    check_task,
-    deal_gpus,
-    sweep,
-    train,
-    validation_trainer,
-)
+from dd_lightning.lab.launch import sweep
+from dd_lightning.lab.launch.jobs.devices import deal_gpus
 from dd_lightning.lab.launch.jobs.disks import is_on_network_disk
-from dd_lightning.lab.launch.settings import data_share
+from dd_lightning.lab.launch.learner import train
+from dd_lightning.lab.launch.settings import check_settings, data_share
+from dd_lightning.lab.launch.task import check_task, validation_trainer
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

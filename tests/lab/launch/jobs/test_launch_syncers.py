@@ -16,7 +16,7 @@ from dd_lightning.records import read_tape
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.parts import common_files, syncer_folders, with_parts
 from dd_lightning.theta import read_checkpoint
-from dd_lightning.transport import Ports, free_pair
+from dd_lightning.transport.addresses import Ports, free_pair
 from tests.integration.test_cluster_runs import RUN_S, Launched
 from tests.sites import LOOPBACK, commands
 from tests.slurm_cluster import SlurmCluster

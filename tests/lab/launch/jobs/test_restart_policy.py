@@ -9,12 +9,14 @@ from unittest.mock import Mock
 import pytest
 
 from dd_lightning.errors import ExitCode
-from dd_lightning.lab.launch import RunProcesses, Supervisor, check_settings
 from dd_lightning.lab.launch.clusters.slurm_scripts import FATE_FILE, BatchScripts
+from dd_lightning.lab.launch.engine import RunProcesses
 from dd_lightning.lab.launch.jobs.logs import failure_reason
 from dd_lightning.lab.launch.jobs.restarts import GIVE_UP, MOST_FAILED_STARTS, RESTART, Restarts
+from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.lab.launch.supervision import Supervisor
 from dd_lightning.lab.sites.runner import SiteRunner
-from dd_lightning.transport import free_pair
+from dd_lightning.transport.addresses import free_pair
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

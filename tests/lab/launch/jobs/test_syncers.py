@@ -3,12 +3,13 @@
 import pytest
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.launch import check_settings, write_configs
 from dd_lightning.lab.launch.clusters.other_syncers import OtherSyncers
 from dd_lightning.lab.launch.clusters.syncer_job import syncer_options
 from dd_lightning.lab.launch.engine import ended_jobs, learner_job, syncer_job
 from dd_lightning.lab.launch.jobs.syncers import syncer_arguments
-from dd_lightning.syncer import parse
+from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.lab.launch.starter import write_configs
+from dd_lightning.syncer.settings import parse
 from tests.sites import write_run
 from tests.unit.test_launch_settings import resolved
 

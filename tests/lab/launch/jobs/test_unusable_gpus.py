@@ -9,8 +9,10 @@ import torch
 from dd_lightning.commands import doctor, rehearsal
 from dd_lightning.host import gpus
 from dd_lightning.lab.commands import run
-from dd_lightning.lab.launch import Interrupt, ProcessStarter, check_settings
 from dd_lightning.lab.launch.jobs import devices
+from dd_lightning.lab.launch.processes import Interrupt
+from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.lab.launch.starter import ProcessStarter
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

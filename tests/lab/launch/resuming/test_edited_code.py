@@ -6,8 +6,8 @@ from types import ModuleType
 import pytest
 
 from dd_lightning.lab.commands import launch as app
-from dd_lightning.lab.launch import Outcome
 from dd_lightning.lab.launch.resuming.own_code import own_code, reread_code
+from dd_lightning.lab.launch.run import Outcome
 from dd_lightning.lab.report.code_versions import record_code, version_names
 from tests.lab.report.test_fair_studies import add_run, read
 from tests.sweeps import MadeUpRuns

@@ -1,1 +1,0 @@
-"""Keeps the names and import paths of earlier releases working."""

@@ -1,1 +1,0 @@
-benchmarks/bench_real_vs_simulated.py

@@ -1,1 +1,0 @@
-benchmarks/compare_baselines.py

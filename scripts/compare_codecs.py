@@ -1,1 +1,0 @@
-studies/compare_codecs.py

@@ -1,1 +1,0 @@
-studies/compare_defaults.py

@@ -1,1 +1,0 @@
-studies/run_studies.py

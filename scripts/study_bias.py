@@ -1,1 +1,0 @@
-studies/study_bias.py

@@ -1,1 +1,0 @@
-benchmarks/validate_wan.py
