@@ -18,8 +18,8 @@ study.draw: The measures to draw. An empty list draws the table's first measure.
 study.fixed: Stored runs are shown only if they agree with the new ones in these settings or groups.
 study.labels: "Other names for swept values in figures and text, such as `{data_parallel: DDP}`."
 study.lines: Each value of this setting gets a line. `null` takes all swept settings but `study.x`.
-study.maximize: Measures of which more is better, such as `[metrics.val_acc]`, beside those in `task.maximize`.
-study.minimize: Measures of which less is better.
+study.maximize: Measures of which more is better, such as `[metrics.val_acc]`, beside those in `task.maximize`. A search for their lowest value draws a warning.
+study.minimize: Measures of which less is better. A search for their highest value draws a warning.
 study.measures: The columns of the table.
 study.question: The question at the top of the report. With `null`, it is made from the swept settings.
 study.settings: Further settings that get a column in the table, by their dotted names.

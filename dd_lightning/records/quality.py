@@ -23,9 +23,6 @@ MAXIMIZED = re.compile(
     r"|(image_to_text|text_to_image)_r\d+"
 )
 MINIMIZED = re.compile(r"perplexity|bits_per_byte|val_loss|validation_loss(_.+)?")
-# Words in the name of a user's metric that suggest its direction
-ERRORS = re.compile(r"loss|err|error|r?mse|map?e|nll|ppl|perplexity|bp[bc]|[cw]er|fid|ece")
-SCORES = re.compile(r"acc\d*|f1|auc|auroc|precision|m?iou|bleu|psnr")
 LIKE_THE_LOSS = ("perplexity", "bits_per_byte", "validation_loss", "val_loss", "expert_")
 WORDS = {"zero_shot_accuracy": "zero-shot accuracy", "image_to_text_r1": "image-to-text recall@1"}
 # The loss on one of several validation sets: by its name, or by Lightning's number of its loader
@@ -69,14 +66,6 @@ def direction_of(name: str) -> bool | None:
     if MAXIMIZED.fullmatch(name):
         return True
     return False if MINIMIZED.fullmatch(name) else None
-
-
-def assumed_direction(name: str) -> bool | None:
-    """Whether more seems better by a metric's name. Whoever relies on this must tell the user."""
-    words = re.split(r"[\W_]", name.lower())
-    if any(map(ERRORS.fullmatch, words)):
-        return False
-    return True if is_share(name.lower()) or any(map(SCORES.fullmatch, words)) else None
 
 
 def with_swapped_pictures(name: str, metrics: Mapping[str, Any]) -> str:

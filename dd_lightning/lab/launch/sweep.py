@@ -51,7 +51,14 @@ from dd_lightning.lab.launch.settings import LAST, check_settings
 from dd_lightning.lab.launch.starter import CONFIG, CUTS
 from dd_lightning.lab.launch.view import dashboard_lines, setting_as_typed
 from dd_lightning.lab.report.code_versions import edited_since
-from dd_lightning.lab.report.measures import JOB, StudyPlan, as_list, more_is_better, read_job
+from dd_lightning.lab.report.measures import (
+    JOB,
+    StudyPlan,
+    as_list,
+    more_is_better,
+    read_job,
+    with_task_directions,
+)
 from dd_lightning.lab.report.stored_settings import (
     changes_job,
     class_name,
@@ -62,6 +69,7 @@ from dd_lightning.lab.report.stored_settings import (
     titles,
     typed_value,
 )
+from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.records.points import SWEPT as SWEPT_KEY
 from dd_lightning.records.summary import read_summary, total_of
 from dd_lightning.records.tape import SUMMARY, TAPE, runs_in
@@ -515,16 +523,22 @@ def _prepare_search(config: DictConfig, sweep: Path) -> None:
     if (sweeper.get("sampler") or {}).get("seed", 0) is None and not sweeper.get("storage"):
         with read_write(config.hydra.sweeper.sampler) as sampler:
             sampler.seed = zlib.crc32(os.fsencode(sweep.resolve().name))
-    stated = as_list(OmegaConf.select(config, "study.maximize"))
+    if not sweeper.get("direction"):  # A grid has none.
+        return
+    study: Any = OmegaConf.to_container(config.get("study") or DictConfig({}), resolve=True)
+    task: Any = OmegaConf.to_container(config.get("task") or DictConfig({}))
+    plan = with_task_directions(read_struct(StudyPlan, study, "study."), task)
     for name, way in zip(
         as_list(config.objective), as_list(sweeper.get("direction")), strict=False
     ):
-        if way == "minimize" and (name in stated or more_is_better(str(name), StudyPlan())):
-            print(
-                f"warning: the search looks for the lowest {name}. For the highest, add "
-                "hydra.sweeper.direction=maximize.",
-                file=sys.stderr,
-            )
+        is_higher_better = more_is_better(str(name), plan)
+        if way == "minimize" and is_higher_better:
+            advice = f"lowest {name}. For the highest, add hydra.sweeper.direction=maximize."
+        elif way == "maximize" and is_higher_better is False:
+            advice = f"highest {name}. For the lowest, add hydra.sweeper.direction=minimize."
+        else:
+            continue
+        print(f"warning: the search looks for the {advice}", file=sys.stderr)
 
 
 class SaysHowToGoOn(Callback):

@@ -1,19 +1,20 @@
-"""A study names the best setting under each condition, and Aim opens on the same comparison."""
+"""A study has a row for each setting under each condition, and Aim opens on the same comparison."""
 
 import csv
 import itertools
 import json
 
 import pytest
+from omegaconf import DictConfig
 
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.lab.launch.sweep import SaysHowToGoOn
 from dd_lightning.lab.report.aim_view import shown_of
 from dd_lightning.lab.report.series import Series
 from dd_lightning.lab.report.stored_rows import read_rows
 from dd_lightning.lab.report.study import groups_csv, runs_csv
 from dd_lightning.lab.report.study_report import draw_pareto, render_study
-from dd_lightning.lab.report.study_text import study_answer, study_reasons
 from dd_lightning.lab.report.style import house_style
 from tests.lab.report.test_fair_studies import add_run, read
 from tests.unit.test_launch_settings import resolved
@@ -42,21 +43,9 @@ def sweep(tmp_path):
     return tmp_path
 
 
-def test_each_network_has_its_best_setting_or_a_tie(sweep):
-    study, rows, _ = read(sweep)
-    assert study_answer(study) == (
-        "With lan, sync_every=16 had the lowest validation loss (2.5000 ± 0.5000). With home, "
-        "sync_every=8 and sync_every=16 tie for the lowest validation loss (3.5033 ± 0.4952)."
-    )
-    first, second, *_ = study_reasons(study)
-    assert "the worst (sync_every=32), merged every 16.0 steps instead of 32.0." in first
-    assert second.startswith("With home, the merges came less often") and "61.0 to 64.0" in second
+def test_the_table_has_what_happened_and_the_tasks_metric(sweep):
+    rows = read(sweep)[1]
     assert (rows[3]["effective H (steps)"], rows[3]["accuracy"]) == ("61.0", "0.0800")
-
-
-def test_the_best_accuracy_is_the_highest(sweep):
-    said = study_answer(read(sweep, draw=["accuracy"])[0])
-    assert said.startswith("With lan, sync_every=32 had the highest accuracy (%) (32.0).")
 
 
 def test_a_wide_table_is_cut_and_no_label_covers_another(sweep):
@@ -114,33 +103,10 @@ def test_aim_is_found_from_anywhere_and_is_ready_for_a_sweeps_later_runs(tmp_pat
     assert shown_of(sweep / "0").sweep is None
 
 
-def test_a_metric_of_a_users_own_has_a_best_row_only_once_its_direction_is_stated(tmp_path):
-    name = "metrics.val_hits"
-    for rate, accuracy in enumerate((0.51, 0.94)):
-        add_run(tmp_path, f"rate={rate}", rate=rate, objective=name)
-        file = tmp_path / str(rate) / "summary.json"
-        file.write_text(
-            json.dumps(json.loads(file.read_text()) | {"metrics": {"val_hits": accuracy}})
-        )
-    study = read(tmp_path)[0]
-    assert f"study.maximize=[{name}]" in study_answer(study) and "rate=" not in study_answer(study)
-    assert "class=best" not in render_study(study, tmp_path, [])
-    assert "rate=1 had the highest" in study_answer(read(tmp_path, maximize=[name])[0])
-    for run in "01":
-        (tmp_path / run / ".hydra").mkdir()
-        (tmp_path / run / ".hydra/hydra.yaml").write_text("hydra: {sweeper: {direction: maximize}}")
-    assert "rate=1 had the highest" in study_answer(read(tmp_path)[0])
-    assert "rate=0 had the lowest" in study_answer(read(tmp_path, minimize=[name])[0])
-
-
-def test_a_task_states_the_direction_of_its_metric_and_the_user_has_the_last_word(tmp_path):
-    for rate, accuracy in enumerate((0.51, 0.94)):
-        add_run(tmp_path, f"rate={rate}", rate=rate, objective="metrics.f1")
-        file, config = (tmp_path / str(rate) / name for name in ("summary.json", "config.yaml"))
-        file.write_text(json.dumps(json.loads(file.read_text()) | {"metrics": {"f1": accuracy}}))
-        config.write_text(config.read_text().replace("task:\n", "task:\n  maximize: [f1]\n"))
-    assert "rate=1 had the highest" in study_answer(read(tmp_path)[0])
-    assert "rate=0 had the lowest" in study_answer(read(tmp_path, minimize=["metrics.f1"])[0])
+def test_the_sweeps_objective_is_the_first_measure(tmp_path):
+    for rate in (0, 1):
+        add_run(tmp_path, f"rate={rate}", rate=rate, objective="goodput")
+    assert read(tmp_path)[0].plan.drawn[0] == "goodput"
 
 
 @pytest.mark.parametrize("words", ["+task.maximize=f1", "+task.maximize=[f1] +task.minimize=[f1]"])
@@ -164,10 +130,34 @@ def test_a_text_stays_a_text_in_a_spreadsheet_and_is_read_back(tmp_path):
 def test_small_values_keep_their_digits(tmp_path):
     for rate, seed in itertools.product((1, 4), (1, 2)):
         add_run(tmp_path, f"rate={rate}", seed, (rate + seed) * 1e-6, rate=rate)
-    assert "lowest validation loss (2.50e-06 ± 7.07e-07)" in study_answer(read(tmp_path)[0])
+    assert read(tmp_path)[1][0]["validation loss"] == "2.50e-06 ± 7.07e-07"
 
 
 def test_a_seed_without_a_value_is_no_evidence(tmp_path):
     for rate, seed, loss in ((1, 1, 2.0), (1, 2, 2.1), (2, 1, 1.9), (2, 2, float("nan"))):
         add_run(tmp_path, f"rate={rate}", seed, loss, rate=rate)
-    assert "(1 of 2)). A single seed cannot tell" in study_answer(read(tmp_path)[0])
+    assert read(tmp_path)[1][1]["validation loss"] == "1.9000 (1 of 2)"
+
+
+@pytest.mark.parametrize(
+    ("direction", "stated", "sought"),
+    [
+        ("minimize", {}, None),
+        ("minimize", {"task": {"maximize": ["f1"]}}, "lowest"),
+        ("maximize", {"task": {"maximize": ["f1"]}}, None),
+        (
+            "maximize",
+            {"task": {"maximize": ["f1"]}, "study": {"minimize": ["metrics.f1"]}},
+            "highest",
+        ),
+    ],
+)
+def test_a_search_against_the_stated_direction_is_warned(
+    direction, stated, sought, capsys, monkeypatch
+):
+    monkeypatch.setattr("os.environ", {})
+    hydra = {"sweeper": {"direction": direction}, "sweep": {"dir": "a"}, "overrides": {"task": []}}
+    config = DictConfig({"hydra": hydra, "objective": "metrics.f1", **stated})
+    SaysHowToGoOn().on_multirun_start(config)
+    warned = capsys.readouterr().err
+    assert f"looks for the {sought} metrics.f1" in warned if sought else "looks for" not in warned

@@ -55,19 +55,20 @@ def test_numbers_have_a_true_axis_and_methods_the_users_names(tmp_path, latencie
 
 
 def test_the_figure_comes_first_and_the_notes_before_the_table(tmp_path, capsys):
-    add_sweep(tmp_path)
-    change_summary(tmp_path / "0", ruined="the loss has risen")
+    add_sweep(tmp_path, [10])
+    add_run(tmp_path, "algorithm=base network.rtt_ms=10", seed=2)
     assert main(["report", str(tmp_path), "study.curves=[]"]) == 0
-    page, printed = (tmp_path / "study.html").read_text(), capsys.readouterr().out
-    assert page.index("<img") < page.index("looks ruined in") < page.index("<table")
-    assert printed.index("looks ruined in") < printed.index("| algorithm")
+    note, printed = "do not all have the same seeds", capsys.readouterr().out
+    page = (tmp_path / "study.html").read_text()
+    assert page.index("<img") < page.index(note) < page.index("<table")
+    assert printed.index(note) < printed.index("| algorithm")
 
 
 def test_a_study_whose_runs_have_not_improved_says_why_it_has_no_time(tmp_path):
     add_sweep(tmp_path)
     for run in tmp_path.iterdir():
         change_summary(run, loss={"initial": 1.0, "validation": 2.0})
-    assert "there is no time to a loss" in read(tmp_path)[2]
+    assert "there is no time to a loss" in read(tmp_path, measures=["seconds_to_loss"])[2]
 
 
 def test_learners_with_the_same_data_are_named(tmp_path):
