@@ -24,8 +24,8 @@ from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.parts import common_files
 from dd_lightning.theta import read_checkpoint
-from tests.compatibility import loops, sharded, streams, surface
-from tests.compatibility.test_names import FOLDER, RELEASES
+from tests.compatibility import loops, sharded, streams
+from tests.compatibility.rounding import rounding
 from tests.compatibility.train import STEPS, Model
 from tests.draws import in_turn
 from tests.forked import Forked
@@ -36,7 +36,9 @@ from tests.warm_launcher import launch
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.timeout(400)]
 WAIT_S = 300
 ONE_OF_TWO = ("tests.together", ".", "2", "tests.compatibility.train")
-NEWEST = "d407673"  # what the others stored is opened in the slow suite
+FOLDER = Path(__file__).parent / "releases"
+RELEASES = {file.stem: json.loads(file.read_text()) for file in sorted(FOLDER.glob("*.json"))}
+NEWEST = "519c8c0"  # what the others stored is opened in the slow suite
 
 
 def having(command):
@@ -44,19 +46,24 @@ def having(command):
     return [pytest.param(name, marks=[pytest.mark.slow] * (name != NEWEST)) for name in names]
 
 
-since_0_2, since_0_3, since_0_4, since_0_5, since_0_6, since_0_7 = (
+since_0_2, since_0_3, since_0_4, since_0_5, since_0_6, since_0_7, since_0_9 = (
     pytest.mark.parametrize("release", having(command), indirect=True)
-    for command in ("mixed", "sites", "thin", "shared", "sealed", "steered")
+    for command in ("mixed", "sites", "thin", "shared", "sealed", "steered", "syncers")
 )
+
+
+def unpack(file, folder):
+    with tarfile.open(file) as archive:
+        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
+        archive.extractall(folder)
 
 
 @pytest.fixture(params=having("kit"))
 def release(request, tmp_path, monkeypatch):
     """Its record; the current folder has what it stored."""
     for part in FOLDER.glob(f"{request.param}*.tar.xz"):
-        with tarfile.open(part) as archive:
-            archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
-            archive.extractall(tmp_path)
+        if ".task-" not in part.name:  # test_stored_tasks.py opens those
+            unpack(part, tmp_path)
     forkserver.ensure_running()  # it finds `tests` by the folder that it starts in
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("DD_DATA", raising=False)
@@ -376,7 +383,8 @@ def test_a_study_is_reported_with_the_numbers_of_the_release(release, capsys):
     table.unlink()
     assert main(["report", "study", "--json"]) == 0
     now = json.loads(capsys.readouterr().out)
-    assert then["study"].pop("answer") and now["study"]["answer"]  # a sentence, which may change
+    for verdict in ("answer", "reasons", "best"):  # which a report no longer gives
+        then["study"].pop(verdict, None)
     assert set(then["study"].pop("measures")) <= set(now["study"]["measures"])
     assert len(then["runs"]) == 4 and then["study"] and within(then, now)
     assert set(columns) <= set(next(csv.reader(table.read_text().splitlines())))
@@ -385,7 +393,7 @@ def test_a_study_is_reported_with_the_numbers_of_the_release(release, capsys):
 @since_0_4
 @pytest.mark.filterwarnings("ignore")  # those of the run
 def test_a_tape_with_thin_links_is_replayed(release):
-    if surface.rounding() != release["rounding"]:
+    if rounding() != release["rounding"]:
         pytest.skip("this torch or processor rounds otherwise than the one that wrote the tape")
     assert {(one["up_bits"], one["down_bits"]) for one in events("study/0", "link")} == {(1, 2)}
     assert main(["replay", "study/0"]) == 0
@@ -394,7 +402,7 @@ def test_a_tape_with_thin_links_is_replayed(release):
 @since_0_5
 @pytest.mark.filterwarnings("ignore")  # those of the run
 def test_a_tape_with_late_merges_is_replayed(release):
-    if surface.rounding() != release["rounding"]:
+    if rounding() != release["rounding"]:
         pytest.skip("this torch or processor rounds otherwise than the one that wrote the tape")
     if release is RELEASES["3d5656c"]:  # it mixed late merges in, which loses half a step's tokens
         assert any(one["tokens"] % 32 for one in events("late", "lost"))
@@ -494,3 +502,18 @@ def test_a_data_parallel_run_opens_and_its_command_gives_the_same_result(release
     for field in ("loss", "t_s"):
         assert [row[field] for row in now] == pytest.approx([row[field] for row in then], rel=1e-5)
     assert main(["evaluate", "baseline"]) == 0
+
+
+@since_0_9
+def test_a_launch_with_two_syncers_is_exported_as_then_and_reported(release):
+    assert main(["export", "syncers", "--format", "state_dict", "--out", "now"]) == 0
+    torch.testing.assert_close(torch.load("now"), torch.load("syncers.pt"), rtol=0, atol=0)
+    assert main(["report", "syncers"]) == 0 and Path("syncers/report.html").is_file()
+
+
+@since_0_9
+@pytest.mark.slow
+def test_a_launch_with_two_syncers_resumes(release, start):
+    words = "launch hydra.run.dir=syncers launcher.resume=last"
+    assert start("dd_lightning.cli", *words.split()).wait(WAIT_S) == 0, Path("errors").read_text()
+    assert_went_on("syncers", {"0", "1"})

@@ -100,6 +100,8 @@ def write_small_siglip():
     model |= {"hidden_size": 8, "intermediate_size": 8}
     model |= {"num_hidden_layers": 1, "num_attention_heads": 1}
     Path("small_siglip/config.json").write_text(json.dumps(model))
+    processor = {"image_processor_type": "SiglipImageProcessor", "size": {"height": 8, "width": 8}}
+    Path("small_siglip/preprocessor_config.json").write_text(json.dumps(processor))
 
 
 WRITERS = {
