@@ -32,7 +32,7 @@ def outcome_of(line, name):
 
 if __name__ == "__main__":
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
-    for module in ("dd_lightning.lab.simulate:SimulatedRun", "torch._dynamo", "matplotlib.figure"):
+    for module in ("dd_lightning.lab.simulate.run", "torch._dynamo", "matplotlib.figure"):
         pkgutil.resolve_name(module)
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         shutil.copytree(HERE.parent / "lab" / "foreign_tasks", ".", dirs_exist_ok=True)

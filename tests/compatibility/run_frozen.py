@@ -48,25 +48,12 @@ REWRITES = {  # the text to replace, and its replacement
 }
 # A rewrite of these must also yield the very same samples.
 SEEDED = {"own_batch_sampler", "parts_by_id", "seeded_sampler", "webdataset_own_splitter"}
-# These scripts' checks expect a restarted learner to repeat the 16 samples that it has trained on
-# before its crash. Since 0.9.0 it leaves them out, if the syncer has heard of them.
-REPEAT_A_BATCH = {"prepare_rewrites", "prepare_sets_attribute"}
-WITHOUT_THE_REPEAT = {
-    "    for seen in (first, second):\n": (
-        "    rest = second[: len(second) % toy.ROWS]\n"
-        "    left_out = set(toy.ALL) - set(rest) if rest else set()\n"
-        "    assert second and len(left_out) in (0, 16)\n"
-        "    for seen in (first, [*left_out, *second]):\n"
-    )
-}
 _results = {}
 
 
 def source_of(script, rewrite):
     source = (FROZEN / f"{script}.py").read_text()
     changes = REWRITES[rewrite] if rewrite else {}
-    if script in REPEAT_A_BATCH:
-        changes = changes | WITHOUT_THE_REPEAT
     for old, new in changes.items():
         assert old in source, f"{script} has no {old!r}"
         source = source.replace(old, new)
