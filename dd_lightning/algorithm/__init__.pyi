@@ -1,10 +1,15 @@
 from .codecs import Codec as Codec
 from .codecs import InPieces as InPieces
+from .codecs import Int4Codec as Int4Codec
+from .codecs import Int8Codec as Int8Codec
+from .codecs import NoCodec as NoCodec
 from .fragments import balanced_fragments as balanced_fragments
 from .inner import MuonWithAdamW as MuonWithAdamW
 from .inner import muon as muon
 from .merge import Average as Average
+from .merge import Isotropic as Isotropic
 from .merge import MergeRule as MergeRule
+from .merge import RadialDirectional as RadialDirectional
 from .merge import contribution_weight as contribution_weight
 from .merge import outer_gradient as outer_gradient
 from .merge import radial_directional_average as radial_directional_average

@@ -23,10 +23,10 @@ def make_own_folder(folder: Path) -> None:
     folder.mkdir(mode=stat.S_IRWXU, parents=True, exist_ok=True)
 
 
-def close_to_others(folder: Path) -> None:
-    """Close a folder inside a run, which an earlier release has left open. Never give a user's."""
+def close_to_others(path: Path) -> None:
+    """Close a run's file or folder, which an earlier release has left open. Never give a user's."""
     with contextlib.suppress(OSError):  # it is not there yet, or its file system has no modes
-        folder.chmod(stat.S_IRWXU)
+        path.chmod(stat.S_IMODE(path.stat().st_mode) & ~OTHERS)
 
 
 @contextlib.contextmanager

@@ -31,7 +31,7 @@ from dd_lightning.lab.commands.launch import (
     run_experiment,
 )
 from dd_lightning.lab.commands.shared_flags import as_settings, quoted
-from dd_lightning.lab.hydra_files import use_our_yaml_reader
+from dd_lightning.lab.hydra_files import check_hydra_records, use_our_yaml_reader
 from dd_lightning.lab.launch.configuration.command_line import check_run_folder
 from dd_lightning.lab.launch.configuration.refusals import one_line
 from dd_lightning.lab.launch.resuming.own_code import MAIN, reread_code, targets_in
@@ -105,6 +105,7 @@ def launch(config: DictConfig | Mapping[str, Any], folder: str | os.PathLike[str
     _check(full_config, values, overrides)
     with writing_privately(path):
         if not holds_run(path):
+            check_hydra_records(path)
             (path / ".hydra").mkdir(exist_ok=True)
             for name, record in (("config.yaml", values), ("overrides.yaml", overrides)):
                 write_atomically(path / ".hydra" / name, OmegaConf.to_yaml(mask(record)))

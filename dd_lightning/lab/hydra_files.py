@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import copy
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -18,9 +19,10 @@ from hydra.plugins.config_source import ConfigResult
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
-from dd_lightning.errors import SettingError
+from dd_lightning.errors import SettingError, report_error
 from dd_lightning.files import is_url, write_atomically
 from dd_lightning.host.users import writing_privately
+from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.yaml_files import parse_yaml, read_text
 
@@ -75,8 +77,24 @@ class PrivateFolder(Callback):
         if OmegaConf.is_interpolation(config.hydra[kind], "dir"):  # It may use `${hydra:...}`.
             HydraConfig.instance().set_config(copy.deepcopy(config))
         if not is_url(folder := str(config.hydra[kind].dir)):
+            try:
+                check_hydra_records(Path(folder))
+            except SettingError as error:  # Hydra would make a warning of any `Exception`
+                raise SystemExit(report_error(error)) from None
             with suppress(OSError):  # Hydra fails at the same folder, and its error ends the launch
                 self._writing.enter_context(writing_privately(Path(folder)))
+
+
+def check_hydra_records(folder: Path) -> None:
+    """Raise SettingError if Hydra would overwrite there what it has recorded of another program."""
+    if os.path.exists(folder / TAPE):
+        return
+    for record in (folder / ".hydra" / "hydra.yaml", folder / "multirun.yaml"):
+        if os.path.isfile(record) and b"dd_lightning.conf" not in record.read_bytes():
+            raise SettingError(
+                f"the run's folder is {str(folder)!r}, where a run would overwrite Hydra's records "
+                f"of another program, such as {record}; allowed: another folder."
+            )
 
 
 def mask_hydra_records() -> None:

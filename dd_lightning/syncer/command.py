@@ -30,6 +30,7 @@ from dd_lightning.protocol.actions import MOVED
 from dd_lightning.protocol.config import AUTO
 from dd_lightning.records.running_summary import read_results
 from dd_lightning.records.summary import write_summary
+from dd_lightning.records.tape import TAPE
 from dd_lightning.syncer.machine import free_cores
 from dd_lightning.syncer.mirror import Replaced
 from dd_lightning.syncer.rebuilding import ask_learners
@@ -81,6 +82,7 @@ def _keep_private(run_dir: Path, close: contextlib.ExitStack) -> None:
         make_own_folder(whole_run(run_dir))
     close.enter_context(private_files())
     close_to_others(run_dir / "syncer")
+    close_to_others(run_dir / TAPE)
 
 
 class _Process:

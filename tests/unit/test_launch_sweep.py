@@ -107,6 +107,14 @@ def test_no_job_overwrites_a_file_that_has_the_name_of_its_own(launch, runs, tmp
         assert (tmp_path / "sweep" / name / "config.yaml").read_text() == "mine"
 
 
+def test_hydras_records_of_another_program_are_not_overwritten(launch, runs, tmp_path):
+    (tmp_path / "sweep").mkdir()
+    (tmp_path / "sweep/multirun.yaml").write_text("lr: 0.1\n")
+    with pytest.raises(SystemExit, match="2"):
+        launch("seed=1")
+    assert not runs.played and (tmp_path / "sweep/multirun.yaml").read_text() == "lr: 0.1\n"
+
+
 @pytest.mark.slow
 def test_one_that_was_cut_short_goes_on_where_that_is_asked_for(
     launch, runs, tmp_path, monkeypatch

@@ -67,7 +67,7 @@ def written_files(folder: Path, patterns: Iterable[str] = (*WRITTEN, *KEYS)) -> 
 
     A folder among them, such as a sharded checkpoint, is the product's as a whole.
     """
-    both = (one for pattern in patterns for one in (pattern, f"{pattern}.*{PARTIAL}"))
+    both = (name for pattern in patterns for name in (pattern, f"{pattern}.*{PARTIAL}"))
     found = {path for pattern in both for path in folder.glob(pattern)}
     # What lies behind a link to a folder is elsewhere, and so is not this run's.
     inside = folder.resolve()
