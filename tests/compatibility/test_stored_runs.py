@@ -464,7 +464,8 @@ def test_a_learners_saved_last_work_is_handed_in(release, start):
     before = distance()
     syncer = start("dd_lightning.cli", *release["commands"]["unsent"], "--resume")
     address = json.loads(syncer.stdout.readline())["listening"]
-    learner = start("dd_lightning.learner.unsent", DD_SYNCER=address, DD_UNSENT="unsent.pt")
+    given = {"DD_SYNCER": address, "DD_UNSENT": "unsent.pt"}
+    learner = start("dd_lightning.learner.exchange.unsent", **given)
     assert learner.wait(WAIT_S) == 0 and syncer.wait(WAIT_S) == 0, Path("errors").read_text()
     assert not Path("unsent.pt").exists() and distance() < 0.1 * before
     assert_reached("unsent", STEPS, STEPS)
