@@ -152,8 +152,8 @@ def naming_errors(path: Path, written: Path | None = None) -> Iterator[None]:
         cause = error if isinstance(error, OSError) else error.__context__
         if not isinstance(cause, OSError):
             raise
-        named = cause.filename if isinstance(cause.filename, str | os.PathLike) else None
-        if named and not Path(named).is_relative_to(written or path):
+        named = cause.filename2 or cause.filename  # a copy names its source first
+        if isinstance(named, str | os.PathLike) and not Path(named).is_relative_to(written or path):
             raise  # about another file, which the block reads
         if (found := storage_error(cause, path)) is None:
             raise

@@ -12,24 +12,24 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-SYNCER = "protocol.SyncerConfig"
+SYNCER = "protocol.config.SyncerConfig"
 OF_FILES = {  # by file of conf/ and prefix: the classes that no `_target_` names
-    "config": {"study.": "lab.report.StudyPlan"},
+    "config": {"study.": "lab.report.measures.StudyPlan"},
     "learner/single": {"learner.": "lab.launch.settings.Learner"},
-    "algorithm/auto": {"algorithm.": "protocol.AlgorithmConfig"},
-    "timeouts/default": {"timeouts.": "protocol.Timeouts"},
-    "network/none": {"network.links.PAIR.": "lab.network.Link"},
-    "task/text": {"task.data.": "tasks.text.TextData"},
-    "task/text_moe": {"task.data.": "tasks.text.TextData"},
-    "task/vision": {"task.data.": "tasks.vision.VisionData"},
-    "task/vision_language": {"task.data.": "tasks.vision_language.VisionLanguageData"},
+    "algorithm/auto": {"algorithm.": "protocol.config.AlgorithmConfig"},
+    "timeouts/default": {"timeouts.": "protocol.config.Timeouts"},
+    "network/none": {"network.links.PAIR.": "lab.network.profiles.Link"},
+    "task/text": {"task.data.": "tasks.text.prepare.TextData"},
+    "task/text_moe": {"task.data.": "tasks.text.prepare.TextData"},
+    "task/vision": {"task.data.": "tasks.vision.prepare.VisionData"},
+    "task/vision_language": {"task.data.": "tasks.vision_language.prepare.VisionLanguageData"},
 }
 OF_ARGUMENTS = {  # a module's arguments that are mappings
     "optimizer": "tasks.optimizer.OptimizerConfig",
-    "gpt": "tasks.text.GPTConfig",
-    "moe": "tasks.text.MoEConfig",
-    "vit": "tasks.vision.ViTConfig",
-    "resnet": "tasks.vision.ResNetConfig",
+    "gpt": "tasks.text.settings.GPTConfig",
+    "moe": "tasks.text.settings.MoEConfig",
+    "vit": "tasks.vision.settings.ViTConfig",
+    "resnet": "tasks.vision.settings.ResNetConfig",
     "contrast": "tasks.vision_language.settings.ContrastConfig",
 }
 NOT_FOR_USERS = {

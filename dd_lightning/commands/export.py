@@ -250,7 +250,7 @@ def main(argv: list[str]) -> int:
     else:
         out = beside / f"{file.stem}{DEFAULT_MARK}{SUFFIXES.get(form, f'-{form}')}"
     sys.path.append(os.getcwd())  # the project's own modules, as for `python -m`
-    source = find_source(arguments, state, config, theta.state.get("run_id"))
+    source = find_source(arguments, state, config, theta.state)
     with exporting(out, is_folder=form in FOLDERS) as partial:
         count = _write(arguments, state, source, partial)
     for sentence in state.warnings:

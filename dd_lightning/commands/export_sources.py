@@ -17,9 +17,10 @@ from dd_lightning.algorithm.checks import import_class
 from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.checksums import is_sound
 from dd_lightning.commands.export_flags import FOLDERS
-from dd_lightning.commands.export_state import TrainedState
+from dd_lightning.commands.export_state import NOT_STORED, TrainedState
 from dd_lightning.errors import OutageError, SettingError, some_names
 from dd_lightning.files import local_path
+from dd_lightning.protocol.saving.saved_steps import step_of
 from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.theta import build_network
 
@@ -38,23 +39,45 @@ class Source:
 
 
 def find_source(
-    arguments: argparse.Namespace, state: TrainedState, config: Path, run_id: str | None
+    arguments: argparse.Namespace, state: TrainedState, config: Path, run: Mapping[str, Any]
 ) -> Source:
-    """Complete `state` from --learner, and return what gives the export its form."""
+    """Complete `state` from --learner, and return what gives the export its form.
+
+    Args:
+        run: the syncer's state in the exported checkpoint.
+    """
     if arguments.learner is not None:
         file = local_path("--learner", arguments.learner)
         found = read_weights(file, "--learner", arguments.trust)
-        its_run = found.get(LEARNER_KEY, {}).get("run_id")
+        place = _place_in_run(found)
+        is_of_run = bool(place.get("run_id")) and place["run_id"] == run.get("run_id")
+        doubt = _why_stale(place, run) if is_of_run else "is no learner's checkpoint of this run"
+        if doubt:
+            state.why_lacking = f"{NOT_STORED}, and {file.name} {doubt}"
         entries = found["state_dict"] if "state_dict" in found else dict(_flat(found))
         offered = {canonical_name(name): value for name, value in entries.items()}
-        state.take(offered, from_learner=not its_run or its_run == run_id)
+        state.take(offered, from_learner=not doubt)
         has_form = arguments.module is None and arguments.format not in FOLDERS
         if "pytorch-lightning_version" in found and has_form:
-            state.into_checkpoint(entries, file.name, bool(its_run) and its_run == run_id)
+            state.into_checkpoint(entries, file.name, is_of_run)
             return Source(checkpoint={n: v for n, v in found.items() if n not in NOT_EXPORTED})
     if arguments.module is not None:
         return Source(_named_module(arguments.module))
     return _of_task(config, state, arguments.format)
+
+
+def _place_in_run(content: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return what a checkpoint has of `Learner.state_dict`, under whichever key."""
+    inner = (value for value in content.values() if isinstance(value, Mapping))
+    return next((value for value in inner if {"run_id", "step"} <= value.keys()), {})
+
+
+def _why_stale(place: Mapping[str, Any], run: Mapping[str, Any]) -> str:
+    """Say how a learner's checkpoint is behind the model; "" within one merge of each fragment."""
+    step, model_step = place["step"] + place.get("start_step", 0), step_of(run["core"])
+    if model_step - step <= run["config"]["algorithm"]["sync_every"]:
+        return ""
+    return f"is of step {step}, while the model is of step {model_step}; see --step"
 
 
 def read_weights(file: Path, name: str, trusted: bool = False) -> dict[str, Any]:

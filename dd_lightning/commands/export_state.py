@@ -2,7 +2,7 @@
 
 The run stores only a checksum of a large frozen tensor. Such a tensor may come from anywhere, and
 counts if it matches. A tensor of which the run has neither values nor a checksum counts only if it
-comes from a learner.
+comes from a learner's checkpoint of the same run, which is as far as the exported model.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from dd_lightning.protocol.messages import Extra
 from dd_lightning.protocol.model.fates import IN_MODULE, Fate, Why, some_names
 from dd_lightning.theta import SyncerCheckpoint, build_network, load_into
 from dd_lightning.transport.extra import digest_of, digest_text, tensor_of
+from dd_lightning.transport.extra_state import state_of
 
 GIVE_LEARNER = "Give `export` --learner FILE, a checkpoint or state_dict that holds them"
 NOT_STORED = "the run does not store their values"
@@ -53,6 +54,7 @@ class TrainedState:
     files: bytes = b""
     allows_partial: bool = False
     missing: dict[str, str] = field(default_factory=dict)
+    why_lacking: str = NOT_STORED
 
     @classmethod
     def of(cls, theta: SyncerCheckpoint) -> TrainedState:
@@ -87,7 +89,7 @@ class TrainedState:
                 required.discard(name)
                 tensors.pop(name, None)
                 if record.data is not None:
-                    tensors[name] = tensor_of(record)
+                    tensors[name] = (state_of if record.why == Why.NO_TENSOR else tensor_of)(record)
         for name, record in records.items():
             if record.fate == Fate.TIED and record.same_as in tensors:
                 tensors[name] = tensors[record.same_as]
@@ -125,6 +127,7 @@ class TrainedState:
             set(inside(self.lacking)),
             self.warnings,
             allows_partial=self.allows_partial,
+            why_lacking=self.why_lacking,
         )
 
     def take(self, offered: Mapping[str, Any], from_learner: bool) -> None:
@@ -155,7 +158,7 @@ class TrainedState:
 
     def alone(self) -> dict[str, Tensor]:
         """Return the tensors for an export without a module or a learner's checkpoint."""
-        self.missing = dict.fromkeys(self.lacking, NOT_STORED)
+        self.missing = dict.fromkeys(self.lacking, self.why_lacking)
         tensors = self._for(())
         for name, stored in self.records.items():
             if stored.sparse and name in tensors and tensors[name].layout == torch.strided:
@@ -186,7 +189,7 @@ class TrainedState:
         state_dict |= self._load(entries, tensors, whose)
         if is_of_run or not self.records:  # the first releases kept no records
             self.missing = {name: why for name, why in self.missing.items() if why != UNKNOWN}
-        self.missing |= dict.fromkeys(self.lacking - names.keys(), NOT_STORED)
+        self.missing |= dict.fromkeys(self.lacking - names.keys(), self.why_lacking)
         for name in names.keys() & {*self.missing, *self._gone()}:
             del state_dict[names[name]]
 
@@ -274,7 +277,7 @@ class TrainedState:
                 if _checksum(value, record.dtype) != record.digest or value.shape != record.shape:
                     self.missing[name] = f"they are frozen, and {whose} has other values"
             elif name in self.lacking:
-                self.missing[name] = NOT_STORED
+                self.missing[name] = self.why_lacking
             elif self.records or not name.endswith("num_batches_tracked"):
                 self.missing[name] = UNKNOWN
         return {name: tensor for name, tensor in tensors.items() if name not in placed}

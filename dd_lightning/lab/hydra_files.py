@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import copy
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -19,7 +20,7 @@ from hydra.plugins.config_source import ConfigResult
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
-from dd_lightning.errors import SettingError, report_error
+from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import is_url, write_atomically
 from dd_lightning.host.users import writing_privately
 from dd_lightning.records.tape import TAPE
@@ -80,7 +81,8 @@ class PrivateFolder(Callback):
             try:
                 check_hydra_records(Path(folder))
             except SettingError as error:  # Hydra would make a warning of any `Exception`
-                raise SystemExit(report_error(error)) from None
+                print(error, file=sys.stderr)
+                raise SystemExit(ExitCode.WRONG_SETTING) from None
             with suppress(OSError):  # Hydra fails at the same folder, and its error ends the launch
                 self._writing.enter_context(writing_privately(Path(folder)))
 

@@ -174,9 +174,9 @@ def _mask_listed(listed: str) -> str:
 
 
 def _remember_argument(value: str) -> None:
-    """Remember it whole and by its random parts, since an error may quote only a URL's path."""
+    """Remember it whole and by its parts, since an error may quote only a URL's path."""
     global _arguments
-    parts = {value, *filter(_looks_random, re.findall(r"[\w-]{12,}", value))}
+    parts = {value, *re.findall(r"[\w-]+", value)}
     new = set(filter(_is_worth_remembering, parts))
     _arguments = tuple(sorted({*_arguments, *new}, key=len, reverse=True))
 

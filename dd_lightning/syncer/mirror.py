@@ -405,7 +405,8 @@ class Mirror:
         path = f"syncer/{checkpoint.name}"
         contents = within(LOOK_S, self.contents)
         started = read_started(folder)
-        if (started and started.run_id != contents.run_id) or is_superseded(folder, contents):
+        is_other = started is not None and contents.run_id not in ("", started.run_id)
+        if is_other or is_superseded(folder, contents):
             raise _Damaged(f"{self.url} holds another history than this folder")
         copy = next((copy for copy in contents.copies if path in copy.files), None)
         if copy is None or folder.name != "syncer":

@@ -186,3 +186,45 @@ def test_a_task_whose_weights_were_all_trained_needs_no_base_model(task):
         else type(module.model).from_pretrained("model").state_dict()
     )
     torch.testing.assert_close(loaded, module.model.state_dict())
+
+
+class Remembers(nn.Linear):
+    """Has extra state, and a queue that is too large for the run to store."""
+
+    def __init__(self):
+        super().__init__(2, 1)
+        self.register_buffer("queue", torch.zeros(1 << 20))
+        self.seen = {"steps": 0, "last": (None, torch.zeros(2))}
+
+    def get_extra_state(self):
+        return self.seen
+
+    def set_extra_state(self, state):
+        self.seen = state
+
+
+def test_state_that_changes_is_exported_as_it_was_at_the_end_or_not_at_all(capsys):
+    model = Remembers()
+    torch.save(model.state_dict(), "first.pt")
+
+    def learn(address):
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with Learner(model, optimizer, max_steps=12, syncer=address) as learner:
+            while not learner.done:
+                model(torch.ones(2)).sum().backward()
+                optimizer.step()
+                model.queue += 1
+                model.seen = {"steps": model.seen["steps"] + 1, "last": ("a", model.queue[:2] * 1)}
+                learner.step()
+                saved = {"model": model.state_dict(), "learner": learner.state_dict()}
+                torch.save(saved, f"{model.seen['steps']}.pt")
+
+    run_over_sockets(Path("own"), CONFIG, learn)
+    words = ["export", "own", "--format", "state_dict", "--out", "model.pt"]
+    for file in ("first.pt", "3.pt"):
+        assert main([*words, "--learner", file]) == 2 and file in capsys.readouterr().err
+    assert main([*words, "--allow-partial"]) == 0
+    found = torch.load("model.pt")
+    assert "queue" not in found and repr(found["_extra_state"]) == repr(model.seen)
+    assert main([*words, "--learner", "12.pt"]) == 0
+    assert torch.equal(torch.load("model.pt")["queue"], model.queue)

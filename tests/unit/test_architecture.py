@@ -26,7 +26,7 @@ TASK_LEVELS = (  # the same within `tasks/`
     {"data"},
     {"streaming"},
     {"text", "vision"},
-    {"models", "vision_language", "evaluation"},
+    {"models", "vision_language"},
 )
 
 

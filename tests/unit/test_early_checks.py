@@ -89,7 +89,7 @@ def test_a_learners_own_settings_are_checked_too(tmp_path, capsys):
 
 def test_what_a_task_does_not_check_early_is_left_to_its_classes(tmp_path):
     """As one that is new in `tasks/`, or a module with a setting left out."""
-    new = {"_target_": "dd_lightning.tasks.evaluation.New"}
+    new = {"_target_": "dd_lightning.tasks.data.New"}
     assert early.main(written(tmp_path, {"module": new, "data": new})) == 0
     without_size = {"_target_": "dd_lightning.tasks.vision.VisionModule", "architecture": "vit"}
     assert early.main(written(tmp_path, {"module": without_size, "data": new})) == 0

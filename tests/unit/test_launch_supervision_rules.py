@@ -150,12 +150,13 @@ def test_cancelled_restarts_are_not_due():
 
 
 def test_two_signals_at_once_are_one(monkeypatch):
-    """The kernel may say several times that the parent was killed."""
+    """A wrapper may pass Ctrl-C on, and a preemption may bring several signals."""
     clock = iter([10.0, 10.01, 12.0])
     monkeypatch.setattr(processes.time, "monotonic", lambda: next(clock))
     interrupt = Interrupt()
     interrupt._note(signal.SIGTERM, None)
-    interrupt._note(signal.SIGTERM, None)
+    interrupt._note(signal.SIGINT, None)
+    interrupt._note(signal.SIGTERM, None)  # however late it comes
     assert interrupt.requested and interrupt.signal == signal.SIGTERM
     with pytest.raises(KeyboardInterrupt):
         interrupt._note(signal.SIGINT, None)

@@ -9,6 +9,7 @@ import pytest
 import yaml
 from hydra.core.global_hydra import GlobalHydra
 
+from dd_lightning.cli import main
 from dd_lightning.lab.commands import launch as app
 from dd_lightning.lab.launch import sweep
 from dd_lightning.lab.launch.sweep import find_or_take, fingerprint, own_folder, take
@@ -266,3 +267,14 @@ def test_joblib_with_one_job_at_a_time_plays_them_in_the_sweep_itself(launch, ru
 def test_a_wrong_objective_is_refused(objective, said):
     with pytest.raises(ValueError, match=said):
         check_objective(objective, StudyPlan())
+
+
+def test_a_report_overwrites_no_file_of_the_users(launch, tmp_path, capsys):
+    launch("seed=1,2")
+    (tmp_path / "sweep/study.md").write_text("mine")
+    (tmp_path / "alone").mkdir()
+    (tmp_path / "alone/tape.jsonl").write_bytes((tmp_path / "sweep/0/tape.jsonl").read_bytes())
+    (tmp_path / "alone/report.html").write_text("mine")
+    for folder, name in (("sweep", "study.md"), ("alone", "report.html")):
+        assert main(["report", str(tmp_path / folder)]) == 2 and name in capsys.readouterr().err
+        assert (tmp_path / folder / name).read_text() == "mine"

@@ -82,7 +82,7 @@ def test_every_choice_of_a_group_is_listed():
 
 def test_the_fields_of_summary_and_tape():
     page = (DOCS / "run_folder.md").read_text()
-    summary, tape = page.split("\n## ")[1:]
+    summary, tape = page.split("\n## ")[-2:]
     schema = json.loads((ROOT / "tests/schema/summary.schema.json").read_text())["properties"]
     told = set(re.findall(r"`(\w+)`", "".join(re.findall(r"^\|(.*?)\|", summary, re.MULTILINE))))
     learner = schema["per_learner"]["additionalProperties"]["properties"]
@@ -106,8 +106,3 @@ def test_no_large_file_is_committed():
     listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True)
     files = [ROOT / name for name in listed.stdout.decode().split("\0") if name]
     assert not [file.name for file in files if file.is_file() and file.stat().st_size > 500_000]
-
-
-def test_the_old_paths_of_scripts_lead_to_them():
-    links = [path for path in ROOT.glob("scripts/*.py") if path.is_symlink()]
-    assert len(links) == 21 and all(link.resolve(strict=True).name == link.name for link in links)

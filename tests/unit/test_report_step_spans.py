@@ -10,6 +10,7 @@ from dd_lightning.lab.report.measures import StudyRun
 from dd_lightning.lab.report.series import SPANS
 from dd_lightning.lab.report.study_report import read_work
 from dd_lightning.lab.simulate.learner import record_step
+from dd_lightning.records.tape import FIELDS
 
 pytestmark = pytest.mark.unit
 NETWORK = {
@@ -33,7 +34,9 @@ def run(tmp_path):
 
 
 def write(run, event):
-    (run.folder / "tape.jsonl").write_text(json.dumps(event) + "\n")
+    (run.folder / "tape.jsonl").write_text(
+        json.dumps(dict.fromkeys(FIELDS[event["event"]]) | event) + "\n"
+    )
 
 
 def test_a_contribution_is_on_its_way_for_half_a_round_trip_and_its_bytes(run):

@@ -23,6 +23,7 @@ from rich.text import Text
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.host.users import writing_privately
+from dd_lightning.lab.launch.run_files import claim_report
 from dd_lightning.lab.report.measures import JOB, StudyPlan
 from dd_lightning.lab.report.page import is_reported, report_run
 from dd_lightning.lab.report.stored_settings import name_of, only_draws, typed_value
@@ -101,6 +102,7 @@ def main(argv: list[str]) -> int:
         page = run / PAGE
         if len(runs) == 1 or not is_reported(run):
             with writing_privately(run):
+                claim_report(run)
                 report_run(run)
         summary = json.loads((run / SUMMARY).read_text())
         summaries[str(run)] = summary

@@ -84,6 +84,12 @@ def to_overrides(argv: Sequence[str]) -> list[str]:
     if len(settings) == len(rest):
         raise SettingError(f"SCRIPT is missing; allowed: a Python program, as in `{EXAMPLE}`.")
     script, *arguments = rest[len(settings) :]
+    for number, word in enumerate(arguments, start=1):
+        if word != word.encode(errors="replace").decode():
+            raise SettingError(
+                f"argument {number} of the script is not UTF-8; allowed: text, since the run's "
+                "config.yaml records it. Rename that file, or pass it in the environment."
+            )
     overrides = [
         "task=script",
         f"task.script={quoted(script)}",

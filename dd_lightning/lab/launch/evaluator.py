@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import io
 import logging
+import math
 import os
 import select
 import sys
@@ -24,6 +25,7 @@ import yaml
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
+from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.commands.export_state import NOT_STORED, UNKNOWN, TrainedState
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
@@ -165,6 +167,7 @@ class Evaluator:
         Weights that are in no checkpoint come with their `position`: step, tokens and time.
         `extra` has the records of the tensors that are not merged.
         """
+        unknown: list[str] = []
 
         def load(module: pl.LightningModule) -> None:
             if not extra:
@@ -174,8 +177,14 @@ class Evaluator:
             state.into_module(module)
             if not {*state.missing.values()} <= {NOT_STORED, UNKNOWN}:
                 raise SettingError(f"the evaluator's model lacks {state.describe_missing()}.")
+            # What the run does not store must not enter a loss unnoticed, so it is made NaN.
+            unknown[:] = [state.describe_missing()] if state.missing else []
+            for key, value in module.state_dict().items():
+                is_float = isinstance(value, Tensor) and value.is_floating_point()
+                if is_float and state.missing.get(canonical_name(key)) == NOT_STORED:
+                    value.fill_(math.nan)
             if state.missing and self._count == 1:
-                log.warning("these have a new module's values: %s", state.describe_missing())
+                log.warning("the evaluator's model lacks %s", state.describe_missing())
 
         if hasattr(self._validation.module, "configure_for"):  # its shapes follow the weights
             self._validation.module.configure_for(theta)
@@ -183,6 +192,11 @@ class Evaluator:
         is_early, is_next = self._count < EXAMPLES_EVERY, self._count % EXAMPLES_EVERY == 0
         self._examples.is_due = final or is_early or is_next
         metrics = self._validation.metrics(load)
+        if unknown and math.isnan(metrics[loss_name(metrics, self._task)]):
+            raise SettingError(
+                f"the validation loss cannot be computed without {unknown[0]}. Leave them out of "
+                "`validation_step`, or evaluate an export that `--learner` has completed."
+            )
         found = {
             "file": name,
             "loss": metrics.pop(loss_name(metrics, self._task)),

@@ -15,10 +15,10 @@ from dd_lightning.files import PARTIAL, naming_errors, write_atomically
 from dd_lightning.host.users import make_own_folder
 from dd_lightning.lab.report.figures import TITLES
 from dd_lightning.lab.report.measures import JOB
-from dd_lightning.records.tape import TAPE
+from dd_lightning.records.tape import PAGE, TAPE
 
 MARK = ".dd_lightning"  # a launch has begun in this folder, even if it has not come to a tape
-MARK_TEXT = "dd_lightning has launched a run in this folder.\n"
+MARK_TEXT = "dd_lightning keeps a run in this folder.\n"
 
 
 def _below(folders: str, names: str) -> Iterator[str]:
@@ -28,15 +28,16 @@ def _below(folders: str, names: str) -> Iterator[str]:
 _N = "[0-9]*"
 _CHECKPOINT = "step-*[0-9].ckpt"
 KEYS = tuple(_below("keys", "syncer.key recovery.key learner-*.key operator-*.key allowed.yaml"))
+REPORT = (PAGE, *(f"figures/{name}.{suffix}" for name in TITLES for suffix in ("png", "svg")))
 WRITTEN = (
     *("config.yaml", "syncer.yaml", "proxy.json", "code.json", "data_account*.json"),
-    *("faults.jsonl", "evaluations.jsonl", "summary.json", "report.html"),
+    *("faults.jsonl", "evaluations.jsonl", "summary.json"),
     *("prepare.log", "proxy.log", "evaluator.log", "syncer.log", f"syncer-{_N}.log"),
     ".changed",
     *(TAPE, f"{TAPE}.{_N}.old"),
     f"{TAPE}*.parts/*.jsonl.gz",
     f"shard-*-of-*/{TAPE}",
-    *(f"figures/{name}.{suffix}" for name in TITLES for suffix in ("png", "svg")),
+    *REPORT,
     "examples/[0-9].jpg",
     "loggers/*.json",
     "tensorboard/events.out.tfevents.*",
@@ -79,8 +80,8 @@ def check_unused(folder: Path, patterns: Iterable[str] = (*WRITTEN, *KEYS)) -> N
     if found := written_files(folder, patterns):
         names = some_names(str(path.relative_to(folder)) for path in found)
         raise SettingError(
-            f"the run's folder is {str(folder)!r}, where a run would overwrite {names}; allowed: "
-            "a folder without such files. Give another one, or move them away."
+            f"the run's folder is {str(folder)!r}, where dd_lightning would overwrite {names}; "
+            "allowed: a folder without such files. Move them away, or give another folder."
         )
 
 
@@ -95,6 +96,16 @@ def claim_folder(folder: Path) -> None:
         with naming_errors(folder):
             make_own_folder(folder)
         write_atomically(folder / MARK, MARK_TEXT)
+
+
+def claim_report(folder: Path) -> None:
+    """Refuse to draw a report over files of somebody else, beside a syncer started by hand."""
+    if any((folder / name).exists() for name in (MARK, JOB, "syncer.yaml")):
+        return  # a launch has claimed these names
+    page = folder / PAGE
+    if not (page.is_file() and b"dd_lightning" in page.read_bytes()):
+        check_unused(folder, REPORT)
+    write_atomically(folder / MARK, MARK_TEXT)
 
 
 def remove_empty_folders(folder: Path, removed: Iterable[Path]) -> None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dd_lightning.errors import SettingError
+from dd_lightning.errors import SettingError, some_names
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.report import style
@@ -54,6 +54,10 @@ TITLES = {  # of the figures, by the names of their files
     "timeline": "Who computes, waits and sends",
 }
 
+FIRST_FILE = "study_runs.csv"  # A report writes it first, so it vouches for the other files.
+DRAWN = ("study", "curves", "sets", "pareto", "timeline")
+SUFFIXES = ("png", "svg", "pdf")
+
 
 @dataclass(frozen=True, slots=True)
 class StudyReport:
@@ -81,7 +85,8 @@ def report_study(
     study = read_study(runs, changes)
     rows, notes = table_of(study), study_notes(study)
     table = markdown(rows)
-    texts = {"study.md": table, "study.csv": groups_csv(study), "study_runs.csv": runs_csv(study)}
+    _check_unused(folder)
+    texts = {FIRST_FILE: runs_csv(study), "study.md": table, "study.csv": groups_csv(study)}
     texts["study.md"] += "".join(f"\n{note}\n" for note in notes)
     texts["study.tex"] = latex_table(rows, len(study.swept), notes)
     for name, text in texts.items():
@@ -96,7 +101,7 @@ def report_study(
     }
     with style.house_style():
         drawn = {name: figure(study) for name, figure in draw.items()}
-        for name, suffix in itertools.product(draw, ("png", "svg", "pdf")):
+        for name, suffix in itertools.product(DRAWN, SUFFIXES):
             if drawn[name] is None:  # an earlier report may have drawn it
                 (folder / FIGURES / f"{name}.{suffix}").unlink(missing_ok=True)
         figures = [
@@ -107,6 +112,18 @@ def report_study(
     write_atomically(folder / "study.html", render_study(study, folder, figures))
     files = (*(folder / name for name in ("study.html", *texts)), *figures)
     return StudyReport(table, study_as_json(study) | {"notes": notes}, files, rows)
+
+
+def _check_unused(folder: Path) -> None:
+    """Refuse a folder without an earlier report, in which one would overwrite a file."""
+    names = [f"study.{suffix}" for suffix in ("html", "md", "csv", "tex")]
+    names += [f"{FIGURES}/{name}.{suffix}" for name in DRAWN for suffix in SUFFIXES]
+    found = [name for name in names if (folder / name).exists()]
+    if found and not (folder / FIRST_FILE).exists():
+        raise SettingError(
+            f"the report of {folder} would overwrite {some_names(found)}, which no report has "
+            "written. Move them away."
+        )
 
 
 # --- study.png: measures against what was swept ---------------------------------------------------

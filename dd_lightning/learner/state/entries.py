@@ -41,7 +41,7 @@ class Entries:
         by_name: each tensor once.
         tied: further names of tensors, each with its name in `by_name`.
         renamed: those of `tied` that are a tensor's only name by now.
-        extra_states: entries of the `state_dict` that modules make in `get_extra_state`.
+        extra_states: the modules that have `get_extra_state`, by that entry of the `state_dict`.
         lazy: names of tensors that have no shape yet.
     """
 
@@ -50,7 +50,7 @@ class Entries:
         self.by_name: dict[str, Entry] = {}
         self.tied: dict[str, str] = {}
         self.renamed: set[str] = set()
-        self.extra_states: list[str] = []
+        self.extra_states: dict[str, nn.Module] = {}
         self.lazy: list[str] = []
         self._tables: list[Any] = []
         self._identities: list[int] = []
@@ -79,7 +79,7 @@ class Entries:
         before = self.by_name
         self.by_name = {}
         self.tied = {}
-        self.extra_states = []
+        self.extra_states = {}
         self.lazy = []
         self._tables = []
         present = dict(self._walk())
@@ -106,7 +106,7 @@ class Entries:
             self._tables += (owner._parameters, owner._buffers, owner._modules)
             path = f"{prefix}." if prefix else ""
             if type(owner).get_extra_state is not nn.Module.get_extra_state:
-                self.extra_states.append(canonical_name(f"{path}_extra_state"))
+                self.extra_states[canonical_name(f"{path}_extra_state")] = owner
             for table in (owner._parameters, owner._buffers):
                 for key, tensor in table.items():
                     if tensor is None or key in owner._non_persistent_buffers_set:

@@ -13,7 +13,7 @@ import json
 import logging
 import re
 import zlib
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 import torch
 from msgspec.structs import replace
@@ -45,6 +45,7 @@ from dd_lightning.transport.extra import (
     tensor_of,
     with_values,
 )
+from dd_lightning.transport.extra_state import record_of_state
 
 log = logging.getLogger(__name__)
 
@@ -71,10 +72,12 @@ class OtherState:
         self._copy_of = self._find_copies()
         self._watch: Watch | None = None
         self._changed: set[str] = set()
+        self._changed_states: set[str] = set()  # of `get_extra_state`
         self._reported: list[list[Extra]] = [[] for _ in range(self._values.num_fragments)]
         self._averages: dict[str, Tensor] = {}  # that came after the last step
         self._masks: dict[str, Tensor] = {}  # of pruned weights, as the run stores them
         self._steps = 0
+        self._first_states = [*map(self._extra_state, self._entries.extra_states)]
 
     # ------------------------------------------------------------------ the start
 
@@ -91,7 +94,7 @@ class OtherState:
     @functools.cached_property
     def _at_first(self) -> list[Extra]:
         found = [Extra(name, Fate.TIED, same_as=to) for name, to in self._entries.tied.items()]
-        found += [Extra(name, Fate.OWN, Why.NO_TENSOR) for name in self._entries.extra_states]
+        found += self._first_states
         for prefix, model in find_pretrained(self._entries.module).items():
             text = json.dumps(describe(model)).encode()
             if len(text) <= SMALL_CONSTANT_BYTES:
@@ -306,6 +309,11 @@ class OtherState:
             self._entries.renamed,
             self._values.left,
         )
+        first = {record.name: record for record in self._first_states}
+        for name in self._entries.extra_states.keys() - self._changed_states:
+            if self._extra_state(name) != first.get(name):
+                self._changed_states.add(name)
+        names |= self._changed_states
         self._reported = [[] for _ in self._reported]
         for record in filter(None, map(self._fate_now, sorted(names))):
             self._reported[self._fragment_of(record)].append(record)
@@ -315,6 +323,8 @@ class OtherState:
     def _fate_now(self, name: str) -> Extra | None:
         """Decide how a tensor that has changed since the start is treated, and return its
         record."""
+        if name in self._entries.extra_states:
+            return self._extra_state(name)
         if name in self._entries.tied:
             why = Why.RENAMED if name in self._entries.renamed else ""
             return Extra(name, Fate.TIED, why, same_as=self._entries.tied[name])
@@ -360,7 +370,7 @@ class OtherState:
         returned function waits for the copies, and returns all records with the copied values.
         """
         copies = self._values.read_named(self._within(found, room, most_constant))
-        kept = tuple(found)
+        kept = tuple(_with_few_states(found))
         return lambda: tuple(
             with_values(record, copies[record.name]) if record.name in copies else record
             for record in kept
@@ -414,6 +424,9 @@ class OtherState:
     def _record(self, name: str, fate: str, why: str = "") -> Extra:
         return record_of(name, fate, why, self._tensor(name), self._shape(name))
 
+    def _extra_state(self, name: str) -> Extra:
+        return record_of_state(name, self._entries.extra_states[name].get_extra_state())
+
     def _tensor(self, name: str) -> Tensor:
         tensor = self._entries.find(name)
         assert tensor is not None  # the caller has looked
@@ -430,7 +443,16 @@ def _may_carry_values(record: Extra) -> bool:
     """Return whether a record is of a tensor whose values travel in no fragment."""
     is_averaged_in_layout = record.fate == Fate.AVERAGED and record.why in ("", Why.CHANGES)
     is_sent_otherwise = is_averaged_in_layout or record.fate in (Fate.MERGED, Fate.DESCRIBED)
-    return bool(record.dtype) and not is_sent_otherwise
+    return bool(record.dtype) and not is_sent_otherwise and record.why != Why.NO_TENSOR
+
+
+def _with_few_states(records: Iterable[Extra]) -> Iterator[Extra]:
+    """Yield the records, without the values of extra states beyond what a header has room for."""
+    room = SMALL_CONSTANT_BYTES
+    for record in records:
+        is_state = record.why == Why.NO_TENSOR
+        room -= len(record.data or b"") * is_state
+        yield Extra(record.name, record.fate, record.why) if is_state and room < 0 else record
 
 
 def _owner(name: str) -> str:

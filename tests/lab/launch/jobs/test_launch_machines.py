@@ -73,7 +73,7 @@ def test_a_sweep_locks_as_nfs_demands(tmp_path, monkeypatch):
     mode_of = fcntl.fcntl
     monkeypatch.setattr(fcntl, "flock", lambda file, _: modes.append(mode_of(file, fcntl.F_GETFL)))
     with sweep.own_folder(tmp_path, {"seed": 1}, []):
-        assert [mode & os.O_ACCMODE for mode in modes] == [os.O_RDWR]
+        assert {mode & os.O_ACCMODE for mode in modes} == {os.O_WRONLY, os.O_RDWR}
 
 
 def test_a_network_disk_is_known_by_its_innermost_mount(tmp_path):
