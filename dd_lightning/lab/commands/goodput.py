@@ -19,6 +19,7 @@ from typing import Any
 
 from dd_lightning.commands.parsing import OneLineParser, integers
 from dd_lightning.errors import SettingError
+from dd_lightning.files import replacing
 from dd_lightning.lab.simulate.goodput import (
     ExponentiatedWeibull,
     FailureTrace,
@@ -241,7 +242,8 @@ def plot(rows: Sequence[FleetRow], path: Path) -> None:
         axes.plot([row.chips for row in own], [row.goodput for row in own], "o-", label=name)
     axes.set(xscale="log", xlabel="chips", ylabel="goodput, %", ylim=(0, 101))
     axes.legend()
-    figure.savefig(path, dpi=150, bbox_inches="tight")
+    with replacing(path) as file:
+        figure.savefig(file, format=Path(path).suffix[1:] or None, dpi=150, bbox_inches="tight")
     plt.close(figure)
     print(f"figure: {path}", file=sys.stderr)
 

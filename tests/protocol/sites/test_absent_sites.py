@@ -145,7 +145,8 @@ def test_every_state_of_a_site_before_and_after_a_resume(tmp_path, capsys):
 
 
 def test_a_run_from_before_sizes_were_saved_takes_them_from_its_event_log(tmp_path):
-    row = {"event": "learner_stats", "learner": "large", "odometer": 4000}
+    row = {"event": "learner_stats", "t_s": 20.0, "learner": "large", "generation": 0, "step": 40}
+    row |= {"odometer": 4000}
     row |= {"seconds_stepping": 20.0, "step_seconds_p50": 0.5}
     rows = [row, row | {"odometer": 0}, row | {"learner": "replaced"}]
     (tmp_path / "tape.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in rows))
