@@ -380,7 +380,7 @@ def test_a_study_is_reported_with_the_numbers_of_the_release(release, capsys):
     table = Path("study/study_runs.csv")
     then = json.loads(Path("study.json").read_text())
     columns = next(csv.reader(table.read_text().splitlines()))
-    table.unlink()
+    table.write_text("")  # Without this file, a report takes the others for a user's.
     assert main(["report", "study", "--json"]) == 0
     now = json.loads(capsys.readouterr().out)
     for verdict in ("answer", "reasons", "best"):  # which a report no longer gives
