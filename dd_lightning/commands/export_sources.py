@@ -22,6 +22,7 @@ from dd_lightning.errors import OutageError, SettingError, some_names
 from dd_lightning.files import local_path
 from dd_lightning.protocol.saving.saved_steps import step_of
 from dd_lightning.settings.yaml_files import read_yaml
+from dd_lightning.stored.settings import migrate_settings
 from dd_lightning.theta import build_network
 
 LEARNER_KEY = "decoupled_diloco"
@@ -151,7 +152,7 @@ def read_task(config: Path) -> dict[str, Any]:
     values = (read_yaml(config) or {}) if config.is_file() else {}
     if not isinstance(values, dict):
         raise SettingError(f"{config} holds no settings; put back the file that the run wrote.")
-    return {**(values.get("task") or {}), "seed": values.get("seed")}
+    return {**migrate_settings(values.get("task") or {}), "seed": values.get("seed")}
 
 
 def _of_task(config: Path, state: TrainedState, form: str) -> Source:

@@ -22,6 +22,7 @@ from dd_lightning.protocol.bandwidth.link_plan import is_adaptive
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.protocol.messages import Join
 from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.stored.settings import migrate_settings
 
 AUTO = "auto"  # a preset, and a value of each setting that it leaves open
 PAPER = "paper"
@@ -557,8 +558,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
         The default preset is `paper` here, while the commands choose `auto`.
         """
-        values = dict(values)
-        values.pop("max_message_mib", None)  # of older versions: any size travels now
+        values = migrate_settings(values)
         algorithm = _mapping("algorithm", values.get("algorithm"), "algorithm: {preset: short_run}")
         preset = algorithm.get("preset", PAPER)
         if not isinstance(preset, str) or preset not in PRESETS:

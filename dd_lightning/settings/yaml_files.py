@@ -19,6 +19,7 @@ import yaml
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
+from dd_lightning.stored.settings import migrate_settings
 
 MAX_BYTES = 2**20  # of a file, and of its values once every alias is expanded
 MAX_VALUES = 50_000  # keys, scalars, lists and mappings, once every alias is expanded
@@ -255,7 +256,7 @@ def write_stored(path: Path, values: Mapping[str, Any]) -> None:
 
 
 def read_stored(path: Path) -> dict[str, Any]:
-    """Read settings that a run has written, with the PyYAML rules that wrote them."""
+    """Read and migrate settings that a run has written, with the PyYAML rules that wrote them."""
     try:
         values = yaml.safe_load(verified(path.read_bytes().decode("utf-8-sig"), path))
     except OSError as error:
@@ -266,4 +267,4 @@ def read_stored(path: Path) -> dict[str, Any]:
         ) from None
     if not isinstance(values, dict):
         raise SettingError(f"{path} holds no settings; put back the file that the run wrote.")
-    return values
+    return migrate_settings(values)

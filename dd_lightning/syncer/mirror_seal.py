@@ -14,6 +14,7 @@ import msgspec
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
+from dd_lightning.stored.settings import with_todays_classes
 from dd_lightning.transport.keys import make_private_folder
 
 RECOVERY_KEY = "keys/recovery.key"  # in the run's folder; a launcher makes it
@@ -71,6 +72,7 @@ def code_in(settings: object) -> set[str]:
 
     `Mirror` refuses fetched settings that name other code than the operator has.
     """
+    settings = with_todays_classes(settings)
     if isinstance(settings, dict):
         own = {str(settings["_target_"])} if "_target_" in settings else set()
         return own | code_in([*settings.values()])

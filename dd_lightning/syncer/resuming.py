@@ -19,6 +19,7 @@ from dd_lightning.errors import REPLACED, SettingError
 from dd_lightning.protocol.admission import FIXED
 from dd_lightning.protocol.config import AUTO, IF_NOT_STORED, SyncerConfig
 from dd_lightning.protocol.defaults import automatic
+from dd_lightning.stored.settings import migrate_settings
 from dd_lightning.syncer.checkpoints import read_config
 from dd_lightning.syncer.folder import (
     Started,
@@ -113,7 +114,7 @@ def still_given(past: Past) -> dict[str, Any]:
 
     Release 0.1 stored such settings even if it then refused them.
     """
-    given = dict(past.started.settings) if past.started else {}
+    given = migrate_settings(past.started.settings) if past.started else {}
     if past.config is not None and isinstance(algorithm := given.get("algorithm"), dict):
         given["algorithm"] = {k: v for k, v in algorithm.items() if k not in (*FIXED, "preset")}
     return given
@@ -128,6 +129,7 @@ def continued(before: Mapping[str, Any], given: Mapping[str, Any]) -> SyncerConf
     Raises:
         ValueError: a setting is wrong, or may not change.
     """
+    before = migrate_settings(before)
     values = overlay({**UNTIL_0_2, **before}, given)
     ran_with = before["algorithm"]
     preset = ran_with["preset"]

@@ -13,6 +13,7 @@ import pytest
 pytestmark = pytest.mark.unit
 ROOT = Path(__file__).parents[2]
 LEVELS = (  # a package may import packages of the levels above its own line
+    {"stored"},
     {"host", "settings"},
     {"algorithm", "autoload"},
     {"protocol"},

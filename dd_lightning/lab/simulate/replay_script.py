@@ -17,6 +17,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.protocol.config import IF_NOT_STORED
 from dd_lightning.protocol.messages import Clock, RoundKey, Version
 from dd_lightning.records.tape import Event
+from dd_lightning.stored.settings import migrate_settings
 
 
 class CannotReplay(SettingError):
@@ -171,8 +172,8 @@ class Script:
     # The run and the syncer.
 
     def _read_config(self, config: Mapping[str, Any]) -> None:
-        self.config = dict(config)
-        self.config["algorithm"] = IF_NOT_STORED | config.get("algorithm", {})
+        self.config = migrate_settings(config)
+        self.config["algorithm"] = IF_NOT_STORED | self.config.get("algorithm", {})
         if "task" not in config:
             raise CannotReplay(
                 "the event log is of a syncer that was started alone: it does not know the "

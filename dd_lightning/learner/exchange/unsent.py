@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, cast
 
@@ -29,14 +29,12 @@ from dd_lightning.learner.process.stopping import SignalStop
 from dd_lightning.learner.values import ModelValues
 from dd_lightning.protocol.cuts import record_cut
 from dd_lightning.protocol.donations import StateLink
-from dd_lightning.protocol.layout import interleaved
 from dd_lightning.protocol.learner_core import JoinState
 from dd_lightning.protocol.learner_link import Deliver, LearnerLink
 from dd_lightning.protocol.messages import PROTOCOL_VERSION, Join, Released, Welcome
 from dd_lightning.scheduler import UNSENT
+from dd_lightning.stored.unsent import FORMAT, migrate_unsent
 
-# 1 did not say which tokens the weights contain, and 2 had a record for each of several syncers.
-FORMAT = 3
 POLL_S = 0.02
 UNANSWERED_JOINS = 1000  # more than the process that wrote the file can have sent since
 
@@ -141,36 +139,6 @@ def _attach(part: Mapping[str, Any], reason: str, runtime: SocketRuntime) -> Att
     return syncer
 
 
-def _as_one(parts: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Return one record for those of a file before format 3, which had one for each syncer."""
-    first = parts[0]
-    welcomes = [msgspec.json.decode(part["welcome"], type=Welcome) for part in parts]
-    count = int((welcomes[0].config["shard"] or "0/1").partition("/")[2])
-    if count == 1:
-        return first
-    if len(parts) < count:
-        raise ValueError(f"it is from before 0.9.0, and for only {len(parts)} of {count} syncers")
-
-    def tables(rows: Sequence[Mapping[str, Any]], *names: str) -> dict[str, Any]:
-        return {name: interleaved([row.get(name, ()) for row in rows]) for name in names}
-
-    fields = [msgspec.structs.asdict(welcome) for welcome in welcomes]
-    epoch = max(welcome.epoch for welcome in welcomes)
-    welcome = replace(welcomes[0], epoch=epoch, **tables(fields, "fragments", "merged_upto"))
-    rows = tables([part["ledger"] for part in parts], "fragments")["fragments"]
-    for fragment, row in enumerate(rows):
-        row["snapshot"] = row["snapshot"] and row["snapshot"] | {"fragment": fragment}
-    held = tables([part["held"] for part in parts], "versions", "pending", "contents")
-    return {
-        **first,
-        **tables(parts, "merged", "values"),
-        "welcome": msgspec.json.encode(welcome).decode(),
-        "ledger": first["ledger"] | {"epoch": epoch, "fragments": rows},
-        "held": first["held"] | held,
-        "buffers": sorted({name for part in parts for name in part["buffers"]}),
-    }
-
-
 def hand_in(file: Path) -> None:
     """Upload the saved work, and delete the file once the syncer has confirmed it.
 
@@ -185,10 +153,8 @@ def hand_in(file: Path) -> None:
     try:
         if file.exists() and not is_sound(file):
             raise ValueError(f"{file} is damaged")
-        saved = torch.load(file, map_location="cpu", weights_only=True)
-        if saved["format"] > FORMAT:
-            raise ValueError(f"it has format {saved['format']}, and this version reads {FORMAT}")
-        part = saved["parts"][0] if saved["format"] >= 3 else _as_one(saved["parts"])
+        saved = migrate_unsent(torch.load(file, map_location="cpu", weights_only=True))
+        (part,) = saved["parts"]
         syncer = _attach(part, saved["reason"], runtime)
         welcome = msgspec.json.decode(part["welcome"], type=Welcome)
         unconfirmed = _upload(syncer, welcome, saved["reason"], stop)

@@ -1,0 +1,56 @@
+"""Migrates `unsent.pt`, the last work of a learner that found no syncer."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from itertools import zip_longest
+from typing import Any
+
+FORMAT = 3
+
+
+def migrate_unsent(saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the file's contents in today's format. Raises ValueError if there is no way."""
+    if saved["format"] > FORMAT:
+        raise ValueError(f"it has format {saved['format']}, and this version reads {FORMAT}")
+    parts = saved["parts"]
+    # Format 1 did not say which tokens the weights contain. Those fields may still be absent.
+    if saved["format"] < 3:
+        parts = [_as_one(parts)]
+    return {**saved, "format": FORMAT, "parts": parts}
+
+
+def _as_one(parts: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
+    """Return one record for those of a file before format 3, which had one for each syncer."""
+    first = parts[0]
+    welcomes = [json.loads(part["welcome"]) for part in parts]
+    count = int((welcomes[0]["config"]["shard"] or "0/1").partition("/")[2])
+    if count == 1:
+        return first
+    if len(parts) < count:
+        raise ValueError(f"it is from before 0.9.0, and for only {len(parts)} of {count} syncers")
+    epoch = max(welcome["epoch"] for welcome in welcomes)
+    welcome = welcomes[0] | {"epoch": epoch} | _tables(welcomes, "fragments", "merged_upto")
+    rows = _tables([part["ledger"] for part in parts], "fragments")["fragments"]
+    for fragment, row in enumerate(rows):
+        row["snapshot"] = row["snapshot"] and row["snapshot"] | {"fragment": fragment}
+    held = _tables([part["held"] for part in parts], "versions", "pending", "contents")
+    return {
+        **first,
+        **_tables(parts, "merged", "values"),
+        "welcome": json.dumps(welcome),
+        "ledger": first["ledger"] | {"epoch": epoch, "fragments": rows},
+        "held": first["held"] | held,
+        "buffers": sorted({name for part in parts for name in part["buffers"]}),
+    }
+
+
+def _tables(records: Sequence[Mapping[str, Any]], *names: str) -> dict[str, list[Any]]:
+    """Return each named table by fragment. The fragments were dealt to the syncers in turn."""
+    absent = object()
+    tables = {}
+    for name in names:
+        turns = zip_longest(*(record.get(name, ()) for record in records), fillvalue=absent)
+        tables[name] = [row for turn in turns for row in turn if row is not absent]
+    return tables

@@ -1,0 +1,42 @@
+"""Stored settings that name a class by a former path open, and mean the same class."""
+
+import pkgutil
+
+import pytest
+
+from dd_lightning.algorithm.checks import CODECS, resolve
+from dd_lightning.algorithm.codecs import BFloat16Codec
+from dd_lightning.commands.export_sources import read_task
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.settings.yaml_files import read_stored, write_stored
+from dd_lightning.stored.settings import FORMER_EXPORTS
+from dd_lightning.syncer.mirror_seal import code_in
+from dd_lightning.syncer.resuming import continued
+
+pytestmark = pytest.mark.unit
+THEN = {
+    "codec": {"_target_": "dd_lightning.algorithm.BFloat16Codec"},
+    "fragmentation": {"_target_": "dd_lightning.algorithm.Strided"},
+}
+
+
+def test_every_former_export_in_a_stored_file_is_imported(tmp_path):
+    file = tmp_path / "config.yaml"
+    write_stored(file, {"task": {"all": [{"_target_": path} for path in FORMER_EXPORTS]}})
+    for task in (read_stored(file)["task"], read_task(file)):
+        names = [pkgutil.resolve_name(one["_target_"]).__name__ for one in task["all"]]
+        assert names == [path.rpartition(".")[2] for path in FORMER_EXPORTS]
+
+
+@pytest.mark.parametrize("given", [{}, {"algorithm": THEN}])
+def test_a_run_resumes_with_the_codec_and_the_fragmenter_that_it_had(given):
+    before = SyncerConfig.load({"learners": 2}).to_dict() | {"max_message_mib": None}
+    before["algorithm"] |= THEN
+    algorithm = continued(before, given).algorithm
+    assert isinstance(resolve("codec", algorithm.codec, CODECS), BFloat16Codec)
+    assert algorithm.fragmentation == "strided"
+
+
+def test_a_mirror_with_former_paths_names_the_same_code_as_the_migrated_folder(tmp_path):
+    write_stored(tmp_path / "syncer.yaml", {"algorithm": THEN})
+    assert code_in(THEN) == code_in(read_stored(tmp_path / "syncer.yaml")) != set()
