@@ -45,10 +45,6 @@ CONNECT_S = 60.0  # at most, however long the answer may take
 EVERY_S = 1.0  # between two looks of --watch
 NARROWEST = 150  # columns where stdout is no terminal: a file wraps nothing
 NOT_THE_FIRST = "{0} is syncer {1} of {2}; give the address of number 0, or the run's folder"
-OLDER_SYNCERS = (
-    "the run has several syncers of a release before 0.9.0, of which none speaks for all. Use the "
-    "commands of that release until the syncers are updated"
-)
 
 
 def add_arguments(parser: argparse.ArgumentParser, timeout_s: float) -> None:
@@ -137,21 +133,18 @@ class Asker:
         """The answer's body; each question has the timeout, connecting included.
 
         Raises:
-            Declined: the syncer says why it does not, or it does not speak for the whole run.
+            Declined: the syncer says why it does not, or it is not the first of several.
             OSError: it cannot be reached, or did not answer.
         """
         deadline = time.monotonic() + self.timeout_s
         try:
             channel = self._channel or self._connect(deadline)
-            answer = channel.ask(what, max(0.01, deadline - time.monotonic()), body=body)
+            return channel.ask(what, max(0.01, deadline - time.monotonic()), body=body)
         except Declined:  # the connection still works
             raise
         except OSError:
             self.__exit__()
             raise
-        if answer.get("shard") not in (None, "0/1") and "syncers" not in answer:
-            raise Declined(OLDER_SYNCERS)
-        return answer
 
     def count_syncers(self) -> int:
         """Return how many syncers the run has. Raises as `ask`."""

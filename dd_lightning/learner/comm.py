@@ -94,10 +94,6 @@ GIVE_ALL = (
     "give it those of all, number 0 first (DD_SYNCER=tcp://A:29400,tcp://B:29400), or the run's "
     "folder"
 )
-OLDER_SYNCERS = (
-    "the run has several syncers of dd-lightning {release}, and this learner is newer. Install "
-    "its version at the syncers too, and resume them"
-)
 
 
 class Channel(Protocol):
@@ -327,9 +323,6 @@ class Comm(ABC):
     def _hand_over(self, message: Message, payload: Any) -> None:
         if isinstance(message, Welcome):
             config: SyncerConfig = payload
-            if config.part[1] > 1 and isinstance(self.channel, LearnerChannel):
-                self.failed = OLDER_SYNCERS.format(release=message.release or "before 0.9.0")
-                return
             names = [name for fragment in message.fragments for name in fragment]
             frozen = set(message.frozen)
             tensors = [one.of_run(frozen) for one in as_cut(self._tensors, names)]

@@ -12,7 +12,6 @@ from dd_lightning.protocol.accounts import Account
 from dd_lightning.protocol.clock.progress import RunProgress
 from dd_lightning.protocol.config import FIXED
 from dd_lightning.protocol.data.slots import DataSlots
-from dd_lightning.protocol.defaults.older_learners import told_to
 from dd_lightning.protocol.delivery.first_upload import FirstUpload
 from dd_lightning.protocol.layout import Layout, build_layout
 from dd_lightning.protocol.members import FINISHING, GONE, LOST, FragmentOffers, Member
@@ -163,8 +162,6 @@ class Admission:
                 f"it speaks protocol {message.protocol}, this syncer {PROTOCOL_VERSION}: "
                 "run one version of dd_lightning everywhere"
             )
-        if message.release == "0.7.0" and run.config.algorithm.codec == "auto_int2":
-            return "its dd_lightning 0.7.0 lacks algorithm.codec=auto_int2: install 0.8.0 or newer"
         if message.run_id and message.run_id != run.run_id:
             return self._other_run(message)
         if why := run.health.kept_out(message):
@@ -506,7 +503,7 @@ class Admission:
             generation=member.generation,
             epoch=run.epoch,
             run_id=run.run_id,
-            config=told_to(member.join.release, run.config.to_dict()),
+            config=run.config.to_dict(),
             fragments=run.layout.fragments,
             averaged=tuple(sorted(run.layout.averaged)),
             frozen=run.layout.frozen,

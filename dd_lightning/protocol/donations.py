@@ -26,7 +26,6 @@ from msgspec.structs import replace
 from dd_lightning.protocol.actions import RelayState
 from dd_lightning.protocol.bandwidth.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.config import AUTO
-from dd_lightning.protocol.defaults.older_learners import is_old
 from dd_lightning.protocol.layout import SMALL_MODEL
 from dd_lightning.protocol.learner_link import LearnerLink, LinkPlugin
 from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Member, median_step
@@ -497,10 +496,8 @@ class Donations(SyncerPlugin):
         """
         run = self.run
         links = run.links
-        releases = (donor.join.release, receiver.join.release)
-        takes_small_chunks = any(map(is_old, releases))
         is_thin = links.is_thin(links.of(donor).up) or links.is_thin(links.of(receiver).down)
-        if takes_small_chunks or is_thin or run.config.stands_for:
+        if is_thin or run.config.stands_for:
             return CHUNK_BYTES
         return min(max(1, 4 * max(run.elements) // CHUNK_BYTES) * CHUNK_BYTES, LARGE_CHUNK_BYTES)
 

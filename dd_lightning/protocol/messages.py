@@ -27,7 +27,7 @@ from dd_lightning.protocol.header_bytes import unseal as unseal
 if TYPE_CHECKING:
     from torch import Tensor
 
-PROTOCOL_VERSION = 16
+PROTOCOL_VERSION = 17
 
 BY_STEPS, BY_ITSELF = "steps", "itself"
 """What ends a learner's loop: `max_steps`, so that it can follow the run's progress; or its own
@@ -807,7 +807,7 @@ class DonateState(OfGeneration, omit_defaults=True):
 
     transfer: int
     upto: int
-    chunk_bytes: Count = 0  # of the largest chunk; 0: 1 MiB, the only size that 0.8.0 knows
+    chunk_bytes: Count = 0  # of the largest chunk; 0: the donor's usual size
 
 
 class StateComing(OfGeneration):

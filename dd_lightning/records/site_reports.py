@@ -37,7 +37,6 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     accounts: dict[AccountFile, dict[str, Any]] = {}
     warnings: tuple[Line, ...] = ()
     problem: Line = ""  # that lasts, such as a full disk; "" ends the one before
-    # A syncer of 0.7.0 ignores the fields below, so `warnings` repeats their texts.
     logged: tuple[Line, ...] = ()  # warnings in its learner's log, which may be long outdated
     state: Line = ""  # of a learner that is not connected, as in `protocol/sites/attendance.py`
 
@@ -83,16 +82,13 @@ class SiteReports:
         if site in ("", "..") or Path(site).name != site:
             raise ValueError("a report needs the key of a site")
         report = msgspec.convert(body, SiteReport)
-        if "logged" not in body:  # 0.7.0 sends its log's lines as warnings, which would never end
-            report = msgspec.structs.replace(report, logged=report.warnings)
         accounts = {name: _checked(values) for name, values in report.accounts.items()}
         if len(self._files[site] | accounts.keys()) > MOST_FILES:
             raise ValueError(f"a site may send {MOST_FILES} data accounts")
         self._files[site] |= accounts.keys()
         remarks = {key.partition(": ")[2] for key in self._known() if key.startswith("learner ")}
-        repeated = {*report.logged, report.reason} if report.state else set(report.logged)
         for text in report.warnings:
-            if text not in remarks | repeated:
+            if text not in remarks:
                 self._warn_once(site, text)
         for text in report.logged:
             if text not in remarks and _is_news(self._noted[site], text):

@@ -18,7 +18,21 @@ def migrate_unsent(saved: Mapping[str, Any]) -> dict[str, Any]:
     # Format 1 did not say which tokens the weights contain. Those fields may still be absent.
     if saved["format"] < 3:
         parts = [_as_one(parts)]
+    parts = [{**part, **_todays_messages(part)} for part in parts]
     return {**saved, "format": FORMAT, "parts": parts}
+
+
+def _todays_messages(part: Mapping[str, Any]) -> dict[str, str]:
+    """Return the join and the welcome of a record, each as JSON."""
+    messages = {}
+    for kind in ("join", "welcome"):
+        fields = json.loads(part[kind])
+        algorithm = fields.get("config", {}).get("algorithm", {})
+        # A syncer of 0.9.0 told older learners version 2, and hid the true one here.
+        if "auto_version" in algorithm.get("outer", {}):
+            algorithm["auto_version"] = algorithm["outer"].pop("auto_version")
+        messages[kind] = json.dumps(fields)
+    return messages
 
 
 def _as_one(parts: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:

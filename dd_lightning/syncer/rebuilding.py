@@ -19,7 +19,6 @@ import msgspec
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.admission import MOST_EPOCHS
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.defaults.older_learners import taken_back
 from dd_lightning.protocol.messages import Answer, Join, Query
 from dd_lightning.syncer.folder import RunLock
 from dd_lightning.syncer.resuming import continued, overlay
@@ -63,8 +62,7 @@ def ask_learners(settings: SyncerSettings, announce: Callable[[str], None]) -> S
     given = settings.given
     if isinstance(join.config.get("algorithm"), dict):
         told = {name: join.config[name] for name in TOLD if name in join.config}
-        algorithm = taken_back(told["algorithm"])
-        told["algorithm"] = _without_classes(algorithm, given.get("algorithm") or {})
+        told["algorithm"] = _without_classes(told["algorithm"], given.get("algorithm") or {})
         before = overlay(SyncerConfig().to_dict(), told)
         config = check_config(continued(before, given))
         given = config.to_dict()

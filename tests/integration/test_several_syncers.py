@@ -126,9 +126,9 @@ def test_wrong_addresses_are_told_apart(tmp_path):
             with pytest.raises(CannotTakePart, match=said):
                 fit_plain(Regression(), loader(), 4, strategy)
         with contextlib.closing(LearnerChannel(lookup(first, WAIT_S), most_bytes=1)) as older:
-            older.send(Join("0", "a", 1))  # as a release that does not attach
+            older.send(Join("0", "a", 1))  # without attaching
             (answer,) = older.poll(WAIT_S)
-        assert answer.message.fatal and "from dd-lightning 0.9.0 on" in answer.message.reason
+        assert answer.message.fatal and "has not attached" in answer.message.reason
 
 
 def test_syncers_that_cannot_reach_each_other_say_so(tmp_path):

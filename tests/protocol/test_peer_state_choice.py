@@ -1,8 +1,6 @@
 """Whether a joiner takes a peer's optimizer state, and that no backlog keeps it from coming."""
 
-import msgspec
 import pytest
-from msgspec.structs import replace
 
 from dd_lightning.protocol.donations import TAKES_LONG
 from dd_lightning.protocol.messages import DonateState, Inner
@@ -48,18 +46,15 @@ def test_a_backlog_of_weights_does_not_starve_the_state(tmp_path):
 
 @pytest.mark.unit
 @pytest.mark.parametrize(
-    ("receiver", "elements", "chunk_bytes"),
-    [("0.9.0", 1 << 22, 8 << 20), ("0.9.0", 1 << 19, 2 << 20), ("0.8.0", 1 << 22, 0)],
+    ("elements", "chunk_bytes"), [(1 << 22, 8 << 20), (1 << 19, 2 << 20), (1 << 10, 0)]
 )
-def test_chunks_are_as_large_as_the_model_and_both_releases_allow(receiver, elements, chunk_bytes):
+def test_chunks_are_as_large_as_the_model_allows(elements, chunk_bytes):
     core = ScriptedCore(1, peer_state="always").started("0")
     for _ in range(9):  # only a late learner gets a state
         core.step("0")
-    core.member("0").join = replace(core.member("0").join, release="0.9.0")
     core.receive("0", Inner(generation=1, optimizer="adamw"))
     core.core.run.elements = [elements] * len(core.core.run.elements)
-    core.join("1", release=receiver, wants_state=True)
+    core.join("1", wants_state=True)
     core.receive("1", Inner(generation=1, optimizer="adamw"))
     (asked,) = core.sent("0", DonateState)
     assert asked.chunk_bytes == chunk_bytes
-    assert (b"chunk_bytes" in msgspec.msgpack.encode(asked)) == bool(chunk_bytes)

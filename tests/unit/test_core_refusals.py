@@ -431,11 +431,7 @@ def test_a_pull_for_values_is_repeated_as_one_for_values() -> None:
     assert [pull.values for pull in core.sent("0", msg.Pull)] == [False, True, True]
 
 
-def test_a_release_that_lacks_the_codec_is_told_to_upgrade() -> None:
-    core = ScriptedCore(learners=2, codec="auto_int2")
-    core.join("0", release="0.7.0")
-    (refused,) = core.sent("0", msg.Refused)
-    assert refused.fatal and "install 0.8.0" in refused.reason
+def test_the_status_has_each_learners_release() -> None:
     core = ScriptedCore(learners=2, codec="auto")
     core.join("0", release="0.7.0")
     assert core.core.status(core.now)["learners"]["0"]["release"] == "0.7.0"

@@ -17,7 +17,6 @@ from dd_lightning.lab.launch.settings import Experiment, learner_values, run_sha
 from dd_lightning.lab.launch.simulated import STEPS
 from dd_lightning.learner.lightning import Callback, LightningModule, Trainer
 from dd_lightning.learner.loops.trainer_loops import UncopiedCallback
-from dd_lightning.protocol.defaults.older_learners import with_known_version
 from dd_lightning.protocol.read_settings import read_struct
 
 
@@ -76,12 +75,7 @@ class IgnoredSettings(Callback):
         learner = trainer.strategy._joined
         config = learner.session.config.to_dict()
         of_run = config | {"budget": {"tokens": config["budget_tokens"]}}
-        # A site's file names no version that an older release would refuse.
-        own, of_run = (
-            values | {"algorithm": with_known_version(values["algorithm"])}
-            for values in (self._own, of_run)
-        )
-        if ignored := ", ".join(_differences(own, of_run)):
+        if ignored := ", ".join(_differences(self._own, of_run)):
             learner._warn(
                 f"the syncer's settings hold, and these of its own are ignored: {ignored}"
             )

@@ -27,7 +27,6 @@ from dd_lightning.lab.simulate.replay_script import (
 )
 from dd_lightning.protocol.actions import MAIN, ROUNDED, DownloadPlan, Merge, MergeResult, WarmUp
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.defaults.older_learners import is_old
 from dd_lightning.protocol.layout import Layout, build_layout
 from dd_lightning.protocol.messages import (
     Contribution,
@@ -94,7 +93,7 @@ class ReplaySyncer:
         if self.has_theta and self._epoch < join.epoch:
             return None
         row, incarnation = join.row, script.incarnation
-        if is_old(row.get("release", "")):
+        if row.get("release", "") in (*AS_FIRST, "0.7.0", "0.8.0"):
             self._of_old_releases.add(incarnation)
         return Welcome(
             frozen=layout.frozen,

@@ -33,9 +33,9 @@ from dd_lightning.lab.launch.jobs.syncers import make_folders
 from dd_lightning.lab.launch.resuming.steering import has_one_rate
 from dd_lightning.lab.launch.settings import Experiment, check_site, is_streamed
 from dd_lightning.lab.launch.starter import KEYS
-from dd_lightning.protocol.defaults.older_learners import with_known_version
 from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.settings.yaml_files import checksum_line, read_checked
+from dd_lightning.stored.site_file import FORMAT, KNOWN_FORMATS, migrate_site_file
 from dd_lightning.syncer.parts import syncer_folders
 from dd_lightning.transport.addresses import (
     EVERYWHERE,
@@ -53,12 +53,8 @@ from dd_lightning.transport.keys import (
 )
 from dd_lightning.version import __version__
 
-FORMAT = 3  # 1 and 2 had no `own`
 FOLDER = "sites"
 SUFFIX = ".site"
-# The oldest release that reads this format and speaks this protocol. A file names it in place of
-# its writer, because 0.7.0 refuses a file whose `version` is above its own.
-OLDEST_READER = "0.7.0"
 OF_A_PLAN = keys_with(May.PLAN)
 HEAD = """\
 # SECRET: the key and settings of one site of a dd_lightning run. Copy it to that site alone, by a
@@ -70,7 +66,7 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
     """The file's contents; the fields from `kind` to `syncer` are a learner's key file."""
 
     format: int = FORMAT
-    version: str = OLDEST_READER
+    version: str = __version__  # of the writer
     kind: str
     name: str
     public: str
@@ -78,7 +74,6 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
     syncer: str
     address: str  # of several syncers, with commas between them
     proxy: str | None = None  # DD_PROXY comes first, unless this is ""
-    length: str = ""  # unused; files of format 2 have it
     own: dict[str, Any] = {}  # the settings that `join` was given; the run's changes leave them
     settings: dict[str, Any]
 
@@ -97,13 +92,13 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
             )
         read_site(values["name"], {})
         try:
-            if values["format"] not in (1, 2, FORMAT):
+            if values["format"] not in KNOWN_FORMATS:
                 raise SettingError(
                     f"its file needs dd-lightning {values.get('version')} or later, and this site "
                     f"has {__version__}; install the run's version here."
                 )
             load_dial_keys(path)
-            return read_struct(cls, values)
+            return read_struct(cls, migrate_site_file(values))
         except ValueError as error:
             raise SettingError(f"site {values['name']}: {error} ({path})") from error
 
@@ -159,7 +154,7 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
         if (rate := value_at(entry, f"{OPTIMIZER}.lr")) and has_one_rate(self.settings):
             entry = merged({"task": {"module": {"optimizer": {"muon_lr": rate}}}}, entry)
         file = self.changed(read_site(self.name, entry))
-        return msgspec.structs.replace(file, format=FORMAT, own=merged(self.own, entry))
+        return msgspec.structs.replace(file, own=merged(self.own, entry))
 
 
 def with_site(settings: Mapping[str, Any], name: str, site: Site) -> dict[str, Any]:
@@ -199,7 +194,6 @@ def settings_of_site(values: Mapping[str, Any], name: str) -> dict[str, Any]:
     for_site = {key: value for key, value in launcher.items() if key not in (*at_home, *noted)}
     settings = {
         **{key: value for key, value in values.items() if key not in ("syncer", "study")},
-        "algorithm": with_known_version(values["algorithm"]),
         "launcher": for_site | {"name": "local", "listen": LOOPBACK},
         "logger": {"csv": loggers["csv"]} if "csv" in loggers else None,
         "learner": values["learner"] | {"share": msgspec.to_builtins(shares_of(values)[name])},

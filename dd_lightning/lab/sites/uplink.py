@@ -13,7 +13,6 @@ import msgspec
 
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.lab.launch.configuration.site_settings import RUN_DATASET
-from dd_lightning.protocol.sites.site_states import QUEUED
 from dd_lightning.records.data_account import ACCOUNT, Account
 from dd_lightning.records.site_reports import (
     MOST_CHARACTERS,
@@ -89,13 +88,12 @@ class Uplink:
         self.status = {}
         logged = dict(self._logged)
         reason = mask_text(reason)[:MOST_CHARACTERS]
-        failures = [reason] if reason and state not in ("", QUEUED) else []
         report = msgspec.structs.replace(
             self._about(),
             exit_code=exit_code,
             reason=reason,
             accounts=self._own_accounts(),
-            warnings=(*warnings.values(), *logged.values(), *failures),
+            warnings=tuple(warnings.values()),
             logged=tuple(logged.values()),
             state=state,
         )

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from dd_lightning.protocol import holding
-from dd_lightning.protocol.defaults.older_learners import is_old
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Contribution
@@ -241,13 +240,9 @@ class Course:
                 self._let_add_its_work(member)
 
     def _let_add_its_work(self, member: Member) -> None:
-        """Let a reserve upload its own work as a thin link does, unless it replaces the model now.
-
-        Before 0.9.0, a learner answers with its weights if they are of an earlier start. No merge
-        could take those, so it gets the recovered ones at once.
-        """
+        """Let a reserve upload its own work as a thin link does, unless it replaces the model."""
         run = self.run
-        if run.survivors.carries_any(member) or is_old(member.join.release):
+        if run.survivors.carries_any(member):
             return
         for fragment in holding.withheld_from(member):
             if can_keep_work(run, member, fragment) and run.links.is_stale(member, fragment):

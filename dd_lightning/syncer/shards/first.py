@@ -47,7 +47,7 @@ from dd_lightning.version import __version__
 log = logging.getLogger(__name__)
 HOLD_S = 5.0  # a join waits so long for the further syncers; then the learner is told why
 SILENT_S = 3.0  # syncers that are started together may be so far apart without a warning
-TOO_OLD = "the run has {count} syncers, which a learner can join from dd-lightning 0.9.0 on"
+UNATTACHED = "the run has {count} syncers, and this learner has not attached to them"
 AWAY = (
     "syncer {index} is away, so nothing is merged and the learners train on alone: {why} Start it "
     "with --shard {index}/{count} and the same --key. If it runs, open its port to this machine, "
@@ -211,7 +211,7 @@ class Shards:
         if join.asks_slot or (visit is not None and self._is_everywhere(visit)):
             yield arrival
         elif visit is None or not visit.is_here:
-            reason = TOO_OLD.format(count=self._count)
+            reason = UNATTACHED.format(count=self._count)
             self._channel.send(arrival.session, Refused(number=join.number, reason=reason))
             yield Warn(f"learner {join.learner} is refused: {reason}")
         else:

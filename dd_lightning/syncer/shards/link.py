@@ -147,10 +147,7 @@ class SocketLink:
             try:
                 found = lookup(address, DIAL_S)
                 if found.part != self._part:
-                    raise ChannelError(
-                        f"{address} is number {found.part[0]} of {found.part[1]}, or a syncer of a "
-                        "release before 0.9.0."
-                    )
+                    raise ChannelError(f"{address} is number {found.part[0]} of {found.part[1]}.")
                 line = self._open(found)
             except (OSError, ValueError) as error:
                 errors.append(str(error))

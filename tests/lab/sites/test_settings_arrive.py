@@ -311,9 +311,3 @@ def test_the_frozen_weights_of_a_job(run):
     both = (first, resume(run, *typed(FROZEN)))
     before, after = (scripts_of(run, one.values).options("learner") for one in both)
     assert after["mem"] != before.get("mem")
-
-
-def test_a_sites_file_has_a_version_of_the_rules_that_older_releases_accept(run):
-    write_run(run, {"a": {}, "b": {}})
-    assert resume(run).values["algorithm"]["auto_version"] == 3
-    assert SiteFile.read(site_path(run, "a")).settings["algorithm"]["auto_version"] == 2

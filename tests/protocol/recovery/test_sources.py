@@ -225,13 +225,3 @@ def test_a_reserve_that_is_adding_its_work_can_supply_the_next_recovery(after_s)
     churn.replace_machine(0, 5)
     worth = churn.run().check().syncer.worth
     assert min(worth) > 0.85 * 450 and max(worth) < 1.05 * 450
-
-
-def test_a_reserve_of_an_older_release_is_never_asked_for_work_on_an_earlier_start(monkeypatch):
-    """It would answer with its weights, which no merge takes, and so never get a version again."""
-    monkeypatch.setattr("tests.fleet_learner.__version__", "0.8.0")
-    churn = with_a_thin_reserve().run().check()
-    rows = [row for row in churn.syncer.events("contribution") if row["learner"] == "1001"]
-    merged = [row for row in rows if row["epoch"] == 2 and row["verdict"] == "accepted"]
-    assert {row["base_version"][0] for row in merged} == {2}
-    assert len({row["fragment"] for row in merged}) == len(churn.syncer.theta)

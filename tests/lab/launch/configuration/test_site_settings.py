@@ -116,7 +116,6 @@ def test_a_script_gets_its_arguments_as_typed(tmp_path):
 
 def test_a_file_opens_under_every_release_of_its_format(tmp_path):
     file = write_run(tmp_path, ["a"])["a"]
-    assert (file.format, file.version) == (3, "0.7.0")  # which refuses any later version
     msgspec.structs.replace(file, version="10.0").write(site_path(tmp_path, "a"))
     assert SiteFile.read(site_path(tmp_path, "a")).settings == file.settings
 

@@ -1,4 +1,4 @@
-"""A site's report says all that it has to say, and says it once, to a syncer of either release."""
+"""A site's report says all that it has to say, and says it once."""
 
 import msgspec
 import pytest
@@ -22,22 +22,7 @@ def bodies(tmp_path, monkeypatch):
     return msgspec.to_builtins(sent)
 
 
-def test_the_fields_of_0_7_0_have_the_log_and_the_reason(bodies):
-    assert [text for body in bodies for text in body["warnings"]] == [
-        "warned",
-        "quoted",
-        "out of memory",
-    ]
-
-
-def test_the_log_of_a_site_of_0_7_0_gives_notes_since_nothing_would_end_a_warning(tmp_path):
-    warnings, notes = [], []
-    reports = SiteReports(tmp_path, warnings.append, note=notes.append)
-    reports.take("a", {"warnings": ["Is the syncer running there?"]})
-    assert (warnings, notes) == ([], ["site a has logged: Is the syncer running there?"])
-
-
-def test_todays_syncer_shows_each_text_in_its_own_place(tmp_path, bodies):
+def test_the_syncer_shows_each_text_in_its_own_place(tmp_path, bodies):
     warnings, notes, reasons = [], [], []
     reports = SiteReports(
         tmp_path, warnings.append, note=notes.append, explain=lambda *said: reasons.append(said)
