@@ -14,7 +14,7 @@ from dd_lightning.protocol.rounds import PATIENCE
 def check_core(fleet: Any) -> None:
     """The ledger's identity, versions that only grow, rounds that close, state that is bounded."""
     run = fleet.core.run
-    for name, account in run.accounts.items():
+    for name, account in run.tokens.accounts.items():
         booked = sum(account.merged), sum(account.lost), len(fleet.merge_log)
         seen = (account.odometer, account.closed, *booked)
         if fleet.checked.get(name) != seen:  # nothing changes most of the time
@@ -56,7 +56,7 @@ def check_core(fleet: Any) -> None:
 def held_bytes(run: Any) -> Counter[str]:
     """Of the contributions that are in the syncer's memory, by learner."""
     held = [one for round_ in run.book.all() for one in round_.ordered()]
-    for waiting in (*run.final_inbox.values(), *run.early.values()):
+    for waiting in (*run.book.final_inbox.values(), *run.book.early.values()):
         held += waiting.values()
     found: Counter[str] = Counter()
     for one in held:
@@ -81,14 +81,14 @@ def check_bounded(fleet: Any) -> None:
     learners, fragments = len(fleet.specs), max(1, len(run.versions))
     assert not run.actions or not fleet.syncer_up
     assert len(run.book.open) + len(run.book.merging) <= fragments
-    assert len(run.early) <= 4 * fragments
-    assert all(len(held) <= learners for held in run.early.values())
-    assert all(len(held) <= learners for held in run.final_inbox.values())
+    assert len(run.book.early) <= 4 * fragments
+    assert all(len(held) <= learners for held in run.book.early.values())
+    assert all(len(held) <= learners for held in run.book.final_inbox.values())
     assert len(rounds.quorum_times) <= 4 * fragments
     assert len(fleet.core.results.deliveries) <= fragments
     assert len(rounds.lost_work.waiting_applies) <= 4 * learners * fragments
-    assert len(run.accounts) <= len(fleet.lives)
-    assert len(run.sessions) <= 4 * learners
+    assert len(run.tokens.accounts) <= len(fleet.lives)
+    assert len(run.arrivals.sessions) <= 4 * learners
     assert len(rounds.paused_merges) <= fragments
     for member in run.members.values():
         assert len(member.rho) <= 4 * fragments and len(member.took_part) <= 4 * fragments
@@ -106,11 +106,11 @@ def check_bounded(fleet: Any) -> None:
 def check_learner(fleet: Any, life: Any) -> None:
     """T - c is never below what the syncer has settled, unless a contribution was merged that the
     learner has not heard of; then it is what is left once it hears."""
-    account = fleet.core.run.accounts.get(life.incarnation)
+    account = fleet.core.run.tokens.accounts.get(life.incarnation)
     if account is None or account.ended or life.core is None or not life.alive:
         return
     core = life.core
-    if core.epoch < fleet.core.run.rollback_epoch:
+    if core.epoch < fleet.core.run.history.rollback_epoch:
         return  # it has not heard of the rollback, and all that it sends is refused
     seen = (core.odometer, len(life.applied), tuple(account.ends), tuple(account.marks))
     if fleet.checked.get(id(life)) == seen:

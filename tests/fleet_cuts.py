@@ -85,10 +85,10 @@ class FleetCuts:
         """What the oracle saw merged of an incarnation is now that of who carries its part on."""
         intervals = self.fleet.intervals
         for life in self.fleet.current.values():
-            if life.part is None or life.incarnation not in self.fleet.core.run.accounts:
+            if life.part is None or life.incarnation not in self.fleet.core.run.tokens.accounts:
                 continue
             former = life.part["incarnation"]
-            if former not in self.fleet.core.run.accounts:
+            if former not in self.fleet.core.run.tokens.accounts:
                 for found in (intervals, self.fleet.left_out):
                     for incarnation, p in [key for key in found if key[0] == former]:
                         found[life.incarnation, p] = found.pop((incarnation, p))

@@ -23,9 +23,8 @@ from dd_lightning.commands.export_folder import save_as_described, save_from_mod
 from dd_lightning.commands.export_place import DEFAULT_MARK, check_place, exporting
 from dd_lightning.commands.export_sources import Source, find_source, read_task
 from dd_lightning.commands.export_state import GIVE_LEARNER, TrainedState
-from dd_lightning.errors import SettingError
+from dd_lightning.errors import SettingError, some_names
 from dd_lightning.files import local_path
-from dd_lightning.protocol.model.fates import some_names
 from dd_lightning.protocol.saving.saved_steps import flaws, step_of
 from dd_lightning.syncer.best import best_files
 from dd_lightning.syncer.checkpoints import cut_file, read_manifest

@@ -20,9 +20,9 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from dd_lightning.algorithm.fragments import canonical_name, split_name
-from dd_lightning.errors import SettingError
+from dd_lightning.errors import SettingError, some_names
 from dd_lightning.protocol.messages import Extra
-from dd_lightning.protocol.model.fates import IN_MODULE, Fate, Why, some_names
+from dd_lightning.protocol.model.fates import IN_MODULE, Fate, Why
 from dd_lightning.theta import SyncerCheckpoint, build_network, load_into
 from dd_lightning.transport.extra import digest_of, digest_text, tensor_of
 from dd_lightning.transport.extra_state import state_of

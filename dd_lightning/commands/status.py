@@ -15,7 +15,7 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Self
 
@@ -149,23 +149,6 @@ class Asker:
     def count_syncers(self) -> int:
         """Return how many syncers the run has. Raises as `ask`."""
         return int((self.ask("status")["shard"] or "0/1").partition("/")[2])
-
-    def ask_each(self, what: str, fields: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-        """As `ask` with the first of `fields`. It is kept for code written before 0.9.0."""
-        return [self.ask(what, dict(fields[0]))]
-
-    def ask_all(
-        self, what: str, body: dict[str, Any], timeout_s: float
-    ) -> list[dict[str, Any] | OSError]:
-        """As `ask`, but return an error. It is kept for code written before 0.9.0."""
-        usual_s = self.timeout_s
-        self.timeout_s = timeout_s
-        try:
-            return [self.ask(what, body)]
-        except OSError as error:
-            return [error]
-        finally:
-            self.timeout_s = usual_s
 
     def _connect(self, deadline: float) -> OperatorChannel:
         found = lookup(self._address, min(self.timeout_s, CONNECT_S))

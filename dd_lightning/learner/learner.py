@@ -113,7 +113,6 @@ class Learner(Pacing):
         scaler: Give the loop's `GradScaler`, so that skipped steps of a fused optimizer are
             noticed.
         adapter: A framework that calls the learner from hooks passes this instead of `options`.
-        door: This is the former name of `adapter`.
         start_step: Give the steps that the model has trained without dd_lightning. They count
             toward `max_steps`, and the run begins there. A loaded `state_dict` overrides this.
         **options: `syncer`, `learner`, `key`, `tokens`, `data_slot`, `connect_timeout`, `takeover`,
@@ -144,20 +143,18 @@ class Learner(Pacing):
         scheduler: Any = None,
         max_steps: int | None = None,
         scaler: Any = None,
-        door: Adapter | None = None,
         adapter: Adapter | None = None,
         start_step: int = 0,
         **options: Any,
     ) -> None:
         if max_steps is not None and (not isinstance(max_steps, int) or max_steps < 1):
             raise SettingError(f"max_steps is {max_steps!r}; allowed: an integer above 0, or None.")
-        adapter = adapter or door
-        self.door = adapter or Adapter.of(model, as_on_rank_zero(Options.of(**options)))
-        self.door.options.require_syncer()
-        super().__init__(self.door, members_of(optimizer), members_of(scheduler), max_steps)
+        chosen = adapter or Adapter.of(model, as_on_rank_zero(Options.of(**options)))
+        chosen.options.require_syncer()
+        super().__init__(chosen, members_of(optimizer), members_of(scheduler), max_steps)
         self.continue_at(start_step)
         if adapter is None:
-            Places.of(self.door.options)  # for `own_path`
+            Places.of(chosen.options)  # for `own_path`
         self.model = model
         self._bare = unwrapped(model)
         self._scaler = scaler

@@ -31,7 +31,7 @@ from dd_lightning.algorithm.fragments import (
     split_name,
 )
 from dd_lightning.algorithm.owners import connect_owners
-from dd_lightning.errors import SettingError
+from dd_lightning.errors import SettingError, some_names
 from dd_lightning.learner.checks.undone import UndoCheck
 from dd_lightning.learner.group import Group, Op, Order
 from dd_lightning.learner.shards import (
@@ -61,7 +61,7 @@ from dd_lightning.learner.transfers import (
     in_pieces,
 )
 from dd_lightning.protocol.messages import TensorInfo, checksum
-from dd_lightning.protocol.model.fates import Why, some_names
+from dd_lightning.protocol.model.fates import Why
 from dd_lightning.transport.extra import as_real
 
 log = logging.getLogger(__name__)

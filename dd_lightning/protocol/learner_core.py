@@ -252,7 +252,6 @@ class LearnerCore:
 
     Args:
         deltas: the codec encodes differences, so the values they are taken from are kept.
-        falls_back: the model has other syncers too, so Θ is kept for `fall_back`.
         buffers: names of the tensors that are buffers.
         step: inner steps done, over all processes that this learner's state was carried through.
     """
@@ -262,13 +261,11 @@ class LearnerCore:
     algorithm: AlgorithmConfig
     round_timeout_s: float = 60.0
     deltas: bool = False
-    falls_back: bool = False
     buffers: frozenset[str] = frozenset()
     step: int = 0
     odometer: int = 0
     epoch: int = 0
     finishing: bool = False
-    is_late: bool = False  # deprecated, without effect
     answers_early: bool = False  # wait=overlap: pulls before its own step of their round too
     mark: str = ""  # id of the last consistent cut that was recorded; goes with all that is sent
     came_last: dict[int, Tensors] = field(default_factory=dict)  # Θ that came after the last step
@@ -380,15 +377,6 @@ class LearnerCore:
         for state in self.fragments:
             state.reload, state.last_sent, state.awaited = True, None, None
             state.owed = None  # to a Θ that we have left
-
-    def fall_back(self) -> None:
-        """Another syncer's part of the model is reloaded at this boundary, and ours must not spoil
-        it: back to the Θ that was applied last. Our syncer is not needed for that. It books the
-        loss when we next say what we hold."""
-        for index, state in enumerate(self.fragments):
-            if state.anchor is not None and not self.finishing:  # else no step follows
-                self._write(index, state, state.anchor, "overwrite")
-                state.owed = None
 
     def finish(self) -> None:
         """The last inner step is done; boundaries now contribute and apply without limits."""
@@ -609,15 +597,14 @@ class LearnerCore:
             if mode != "rebase" and state.last_sent is not None:
                 state.last_sent = replace(state.last_sent, reference=None)
         is_exact = all(tensor.dtype == values.dtype(name) for name, tensor in came.items())
-        keeps_anchor = self.deltas or self.falls_back
-        if keeps_anchor and is_exact and not self._keeps_base:
+        if self.deltas and is_exact and not self._keeps_base:
             state.anchor = came  # in host memory already: no second copy, none from the device
-        elif self._keeps_base or keeps_anchor:
+        elif self._keeps_base or self.deltas:
             as_held = values.kept({name: t.to(values.dtype(name)) for name, t in arrived.items()})
             state.base = as_held if self._keeps_base else None
             if mode == "overwrite" and state.base is not None and state.last_sent is not None:
                 state.last_sent = replace(state.last_sent, reference=as_held)
-            state.anchor = as_held if keeps_anchor else None
+            state.anchor = as_held if self.deltas else None
 
     def _mode(self, state: FragmentState, message: Fragment) -> str:
         """How to apply the version that has arrived.

@@ -156,7 +156,6 @@ class Member:
     rho: deque[float] = field(default_factory=deque)  # pull to contribution, seconds
     lateness: Lateness = field(default_factory=Lateness)
     took_part: deque[bool] = field(default_factory=deque)  # in the rounds that asked it
-    rejected_in_a_row: int = 0  # deprecated, without effect
     given_up: int = 0  # rounds in a row that did not wait for it any longer
     donated_until_s: float = -math.inf  # till then its uploads queued behind its optimizer's state
     last_error: str = ""

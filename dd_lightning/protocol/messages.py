@@ -15,9 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 import msgspec
 
 from dd_lightning.protocol import header_bytes
-from dd_lightning.protocol.header_bytes import CHECKSUM_BYTES as CHECKSUM_BYTES
 from dd_lightning.protocol.header_bytes import MOST_INFLATED_BYTES as MOST_INFLATED_BYTES
-from dd_lightning.protocol.header_bytes import MOST_PLAIN_BYTES as MOST_PLAIN_BYTES
 from dd_lightning.protocol.header_bytes import Corrupt as Corrupt
 from dd_lightning.protocol.header_bytes import checksum as checksum
 from dd_lightning.protocol.header_bytes import is_compressed as is_compressed

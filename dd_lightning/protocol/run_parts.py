@@ -213,35 +213,3 @@ class Notices:
     def withdraw(self, key: str) -> None:
         if self.warned.pop(key, None) is not None and key not in self.withdrawn:
             self.withdrawn.append(key)
-
-
-def _of(part: str, names: str) -> dict[str, tuple[str, str]]:
-    return {name: (part, name) for name in names.split()}
-
-
-# The attributes that `RunState` itself had up to 0.8.0, each with its part and its name there.
-MOVED = {
-    "initial_missing": ("first_weights", "missing"),
-    "initial_from": ("first_weights", "learner"),
-    "initial_heard_s": ("first_weights", "heard_s"),
-    "finished_learners": ("exits", "finished"),
-    "forgone_tokens": ("tokens", "forgone"),
-    **_of("fragments", "made_by contains kept_from reanchor"),
-    **_of("arrivals", "sessions generations forgotten_generation joins slots"),
-    **_of("arrivals", "first_join_s ever_joined"),
-    **_of("exits", "lost_at revoked revoked_s is_plan_done is_at_its_end"),
-    **_of("exits", "rests_since_s begins_anew"),
-    **_of("tokens", "accounts past missed_steps"),
-    **_of("history", "resumed was_stopped restored_epoch restored_training lineage_epoch"),
-    **_of("history", "rollbacks rolled_back_to rollback_epoch learners_epoch"),
-    **_of("notices", "problems warned notes refusals fenced"),
-    **_of("book", "early final_inbox"),
-}
-
-
-def forwarded(part: str, name: str) -> property:
-    """Return a property that reads and writes an attribute of one of its object's parts."""
-    return property(
-        lambda run: getattr(getattr(run, part), name),
-        lambda run, value: setattr(getattr(run, part), name, value),
-    )

@@ -52,9 +52,7 @@ from dd_lightning.protocol.recovery.lineage import Lineage, Weights
 from dd_lightning.protocol.recovery.shortfalls import Shortfalls
 from dd_lightning.protocol.recovery.survivors import Survivors
 from dd_lightning.protocol.recovery.waiting import RecoveryWait
-from dd_lightning.protocol.run_parts import MOST_SAID as MOST_SAID
 from dd_lightning.protocol.run_parts import (
-    MOVED,
     Arrivals,
     Exits,
     FirstWeights,
@@ -62,7 +60,6 @@ from dd_lightning.protocol.run_parts import (
     History,
     Notices,
     Tokens,
-    forwarded,
 )
 from dd_lightning.protocol.safeguards.health import Health
 from dd_lightning.protocol.safeguards.learner_settings import LearnerSettings
@@ -767,7 +764,3 @@ class RunState:
             for forgotten in table.keys() - self.arrivals.generations.keys():
                 del table[forgotten]
         self.attendance.restore(state.get("attendance", {}))  # it also has those that never joined
-
-
-for _former, (_part, _name) in MOVED.items():
-    setattr(RunState, _former, forwarded(_part, _name))

@@ -98,27 +98,6 @@ def check_loggers(loggers: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[st
     return checked
 
 
-def open_logs(
-    loggers: Mapping[str, Mapping[str, Any]],
-    run_id: str,
-    folder: Path,
-    config: Mapping[str, Any],
-    began_wall_s: float,
-    past: Callable[[], Iterable[Event]] = tuple,
-) -> list[RunLog]:
-    """A `RunLog` for each of `loggers`, whose settings `check_loggers` has completed.
-
-    Args:
-        config: the run's configuration, without absolute paths.
-        past: see `RunLog`.
-    """
-    config = mask(config)
-    return [
-        RunLog(name, _kind(name, own), RunInfo(run_id, folder, began_wall_s, config, own), past())
-        for name, own in loggers.items()
-    ]
-
-
 def follow_tape(
     loggers: Mapping[str, Mapping[str, Any]],
     run_id: str,
@@ -127,9 +106,11 @@ def follow_tape(
     began_wall_s: float,
     from_start: bool = False,
 ) -> list[RunLog]:
-    """Like `open_logs`, but each log reads the run's tape, from where it stopped the last time.
+    """Open a `RunLog` for each logger. It reads the run's tape from where it stopped last time.
 
     Args:
+        loggers: their settings, as `check_loggers` has completed them.
+        config: the run's configuration, without absolute paths.
         from_start: a logger that is new to the run gets the whole tape, not only its future rows.
     """
     logs, end = [], uncompressed(folder / TAPE).stop

@@ -195,7 +195,7 @@ class Points(Observer):
             import numpy as np
 
             series = self.record.series
-            sent = float(np.sum(series.sent(np.array([at_s]))))
+            sent = float(np.sum(series.traffic.sent(np.array([at_s]))))
             axes = {SECONDS_AXIS: series.running_s(at_s), BYTES_AXIS: sent}
             self._add(TOKENS, tokens, VALIDATION, **axes)
 

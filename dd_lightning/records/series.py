@@ -9,7 +9,6 @@ import copy
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Mapping
-from operator import attrgetter
 from typing import Any, NamedTuple
 
 from dd_lightning.records.bounded import (
@@ -53,23 +52,6 @@ class Evaluated(NamedTuple):
 @savable
 class Series(Observer):
     """A run's losses, stops and warnings, with a part for each other subject of its figures."""
-
-    # These short names were released. A new curve needs none: use `series.merges.NAME`.
-    contributors = property(attrgetter("merges.contributors"))
-    durations = property(attrgetter("merges.durations"))
-    versions = property(attrgetter("merges.versions"))
-    agreements = property(attrgetter("merges.agreements"))
-    round_gaps = property(attrgetter("merges.round_gaps"))
-    shares = property(attrgetter("merges.shares"))
-    contributed = property(attrgetter("merges.contributed"))
-    marked_every = property(attrgetter("merges.marked_every"))
-    mean_agreement = property(attrgetter("merges.mean_agreement"))
-    merge_means = property(attrgetter("merges.merge_means"))
-    has_forgotten = property(attrgetter("merges.has_forgotten"))
-    transfers = property(attrgetter("traffic.transfers"))
-    sent = property(attrgetter("traffic.sent"))
-    byte_rates = property(attrgetter("traffic.byte_rates"))
-    first_step_s = property(attrgetter("timeline.first_step_s"))
 
     def __init__(self) -> None:
         self.merges = MergeCurves()

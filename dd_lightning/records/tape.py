@@ -26,7 +26,7 @@ from dd_lightning.checksums import sealed
 from dd_lightning.errors import SettingError
 from dd_lightning.files import naming_errors, replacing, sync_folder
 from dd_lightning.records import tape_parts
-from dd_lightning.records.tape_parts import TapeError as TapeError
+from dd_lightning.records.tape_parts import TapeError
 from dd_lightning.settings.masking import mask, mask_text
 
 # Files in the folder of a run

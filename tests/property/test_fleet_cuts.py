@@ -111,6 +111,8 @@ def test_whoever_does_not_come_back_is_struck_and_closes_as_dead() -> None:
             continue
         restored += 1
         assert any("did not come back" in text for text in fleet.warnings)
-        (account,) = [a for a in fleet.core.run.accounts.values() if a.learner == "0" and a.closed]
+        (account,) = [
+            a for a in fleet.core.run.tokens.accounts.values() if a.learner == "0" and a.closed
+        ]
         assert account.ended == "dead"
     assert restored >= 3

@@ -43,7 +43,7 @@ def test_a_syncer_leaves_the_state_alone_from_which_it_has_started() -> None:
     machine.time_passes(seconds=5.0)
     machine.killed(who=0, back_after=1.0, keeps_steps=False)
     machine.time_passes(seconds=20.0)
-    assert machine.fleet.core.run.past["0"].lives == 1 and before["past"] and state == before
+    assert machine.fleet.core.run.tokens.past["0"].lives == 1 and before["past"] and state == before
 
 
 def test_learners_do_not_train_for_ever_for_a_budget_while_the_quorum_is_lost() -> None:

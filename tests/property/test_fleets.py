@@ -37,7 +37,7 @@ def play(r: random.Random, faults: tuple[str, ...], follows: bool = True) -> Fle
     fleet = draw_plan(r, faults).fleet(follows).run(LONGEST_S)
     run = fleet.core.run
     assert fleet.sent_twice == []
-    nobody_came_back = run.resumed and not run.ever_joined
+    nobody_came_back = run.history.resumed and not run.arrivals.ever_joined
     if fleet.done is None and nobody_came_back:
         assert not any(life.alive and not life.ended for life in fleet.current.values())
         return fleet

@@ -151,7 +151,7 @@ def test_a_syncer_from_an_older_backup_starts_again_above_its_learners(epoch) ->
     driven = scripted(epoch=2, began_ms=5000)
     driven.join("0", **living(epoch, started=4000))
     assert driven.done is not None and driven.done.status == act.MOVED
-    assert driven.core.run.learners_epoch == epoch and not driven.core.run.members
+    assert driven.core.run.history.learners_epoch == epoch and not driven.core.run.members
 
 
 @pytest.mark.parametrize("epoch", [2, 7])

@@ -127,8 +127,8 @@ def test_forgetting_changes_no_total(tmp_path, fleet):
         assert short[key] == pytest.approx(full[key]), key
     assert short["goodput"] == pytest.approx(0.95, abs=0.02)
     agreements = [event["agreement"] for event in events if event["event"] == "merge"]
-    assert record.series.mean_agreement == pytest.approx(fmean(agreements))
-    assert sum(row[2] for row in record.series.transfers) == full["bytes"]["up"]
+    assert record.series.merges.mean_agreement == pytest.approx(fmean(agreements))
+    assert sum(row[2] for row in record.series.traffic.transfers) == full["bytes"]["up"]
 
 
 def test_a_learner_that_a_restart_remembers_again_counts_once():
@@ -163,7 +163,7 @@ def test_the_totals_are_the_syncers_over_replacements_a_restart_and_a_rollback(m
         states.append(fleet.core.state())
         while sum(event["event"] == "forgotten" for event in events) < forgotten:
             measure(fleet, 20)
-    assert check(fleet.core)["per_learner"].keys() <= fleet.core.run.generations.keys()
+    assert check(fleet.core)["per_learner"].keys() <= fleet.core.run.arrivals.generations.keys()
     check(SyncerCore(fleet.core.config, run_id="fleet", epoch=2, restored=states[1]))
     state, lost = rolled_back(*states, 3, 1)
     for fields in lost:

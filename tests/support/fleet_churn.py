@@ -549,7 +549,10 @@ class Churn:
         assert min(worth) > 0.6 * (self.steps - self.excused_steps), worth
         self.syncer.finish()
         run = self.syncer.core.run
-        assert len(run.generations) <= len(run.slots) + len(self.sites) + forgetting.MOST_REPLACED
+        assert (
+            len(run.arrivals.generations)
+            <= len(run.arrivals.slots) + len(self.sites) + forgetting.MOST_REPLACED
+        )
         self.check_data()
         return self
 

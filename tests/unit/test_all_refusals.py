@@ -98,7 +98,7 @@ def test_a_refused_contribution(name) -> None:
     arrives(core, "0", *spoil(*good(core, "0")))
     (verdict,) = core.sent("0", msg.Verdict)
     assert (verdict.reason, verdict.reload) == (reason, reason == "non-finite")
-    assert core.core.run.refusals == 1 and reason in core.member("0").last_error
+    assert core.core.run.notices.refusals == 1 and reason in core.member("0").last_error
     assert core.events("contribution")[-1]["verdict"] == reason
     assert set(core.core.run.book.open[0].unanswered) == {"1"}
     arrives(core, "1", *good(core, "1"))
@@ -110,7 +110,7 @@ def test_the_spoiled_ones_would_be_taken_unspoiled() -> None:
     core = ScriptedCore(learners=2, quorum=2).started("0", "1").opened(1)
     for learner in ("0", "1"):
         arrives(core, learner, *good(core, learner))
-    assert len(core.merges[0].contributions) == 2 and core.core.run.refusals == 0
+    assert len(core.merges[0].contributions) == 2 and core.core.run.notices.refusals == 0
 
 
 def test_wrong_generation() -> None:
@@ -119,7 +119,7 @@ def test_wrong_generation() -> None:
     message, data = good(core, "0")
     arrives(core, "0", replace(message, generation=7), data)
     assert core.sent("0", msg.Rejoin) == [msg.Rejoin(generation=7)]
-    assert not core.sent("0", msg.Verdict) and core.core.run.refusals == 0
+    assert not core.sent("0", msg.Verdict) and core.core.run.notices.refusals == 0
     assert set(core.core.run.book.open[0].unanswered) == {"0", "1"}
 
 

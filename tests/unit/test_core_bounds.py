@@ -28,7 +28,7 @@ def test_a_contribution_for_a_far_round_is_refused_not_kept():
     core.receive(life.session, far, fleet.now)
     said = [a.message for a in core.take() if isinstance(a, act.Send)]
     assert [m.reason for m in said if isinstance(m, msg.Verdict)] == ["round"]
-    assert core.run.early == {}
+    assert core.run.book.early == {}
 
 
 def test_finish_now_is_said_until_it_is_heard():

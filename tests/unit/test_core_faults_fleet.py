@@ -62,7 +62,7 @@ def test_restore_ten_merges_back_is_an_average_not_a_momentum_step() -> None:
     heights = []
 
     def watch(f: Fleet) -> None:
-        if f.epoch == 2 and f.syncer_up and not f.core.run.reanchor:
+        if f.epoch == 2 and f.syncer_up and not f.core.run.fragments.reanchor:
             heights.append(max(abs(theta.item()) for theta in f.theta))
 
     played.hooks.append(watch)
@@ -348,7 +348,7 @@ def test_whose_last_work_is_merged_while_it_is_cut_off_leaves_once_it_is_back(wa
     played = fleet([Spec(steps=30, latency=0.1), Spec(steps=60, latency=0.1)], quorum=1, wait=wait)
 
     def cut(f: Fleet) -> None:
-        if any("0" in held for held in f.core.run.final_inbox.values()):
+        if any("0" in held for held in f.core.run.book.final_inbox.values()):
             f.hooks.remove(cut)
             f.cut("0", 20.0)
 
@@ -516,7 +516,7 @@ def test_a_newcomer_takes_the_data_slot_of_a_learner_that_is_gone_for_good() -> 
     assert "data slots are taken" in core.sent("2", Refused)[0].reason  # it may come back
     core.advance(31.0, beats=("1",), stepping=True)
     core.join("3")
-    assert core.member("3").data_slot == 0 and core.core.run.slots == {"1": 1, "3": 0}
+    assert core.member("3").data_slot == 0 and core.core.run.arrivals.slots == {"1": 1, "3": 0}
 
 
 def large(monkeypatch, specs: list[Spec]) -> Fleet:
@@ -536,7 +536,7 @@ def test_the_last_work_on_a_large_model_comes_by_and_by_and_none_is_lost(monkeyp
     def count(_) -> None:
         run = played.core.run
         in_rounds = sum(round_.holds("0", 1) for round_ in run.book.all())
-        held.append(in_rounds + sum("0" in inbox for inbox in run.final_inbox.values()))
+        held.append(in_rounds + sum("0" in inbox for inbox in run.book.final_inbox.values()))
 
     played.hooks.append(count)
     finished(played)

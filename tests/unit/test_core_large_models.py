@@ -80,7 +80,9 @@ def test_after_an_outage_a_learner_goes_on_in_four_bits(steps):
 def test_a_finished_learner_waits_for_one_that_validates_and_keeps_its_work_meanwhile():
     fleet, waiting = LargeFleet(20, 22), []
     fleet.at(TRAINS_S + 195, lambda _: fleet.pause("1", 150.0))
-    fleet.hooks.append(lambda _: waiting.append(sum(map(len, fleet.core.run.final_inbox.values()))))
+    fleet.hooks.append(
+        lambda _: waiting.append(sum(map(len, fleet.core.run.book.final_inbox.values())))
+    )
     assert "unsent" not in fleet.causes_of_losses()
     assert max(waiting) == 7
 
@@ -110,7 +112,7 @@ def test_waits_for_the_whole_state_grow_with_the_model_and_learners_are_told():
 
 def test_an_outage_does_not_make_the_first_upload_begin_again():
     fleet = LargeFleet(2, 2)
-    fleet.at(20 * WHOLE_S, lambda _: fleet.cut(fleet.core.run.initial_from, 20.0))
+    fleet.at(20 * WHOLE_S, lambda _: fleet.cut(fleet.core.run.first_weights.learner, 20.0))
     fleet.run().finish()
     first_round_s = fleet.events("round_open")[0]["t_s"]
     assert len(fleet.events("join")) == 3 and first_round_s < TRAINS_S + 4 * WHOLE_S
@@ -134,7 +136,7 @@ def test_the_same_process_is_asked_for_the_rest(half_uploaded):
 def test_another_process_with_its_id_is_asked_for_all(half_uploaded):
     half_uploaded.join("0", "new", incarnation="0-b", takeover=True)
     assert half_uploaded.sent("new", Welcome)[0].send_initial
-    assert half_uploaded.core.run.initial_missing == {0, 1}
+    assert half_uploaded.core.run.first_weights.missing == {0, 1}
 
 
 def test_another_learner_is_asked_for_all_when_the_first_stays_away(half_uploaded):

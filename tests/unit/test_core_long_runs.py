@@ -112,7 +112,7 @@ def kept_after_merges(core: ScriptedCore, merges: int) -> list[int]:
         core.opened(number).receive("0", core.contribution("0", number), payload="x")
         core.advance(0.5, tuple(run.members))
         applied(core, (number - 1) % 2)
-        kept.append(run.kept_from[0])
+        kept.append(run.fragments.kept_from[0])
     return kept[::2]
 
 
@@ -142,7 +142,7 @@ def test_but_not_the_one_at_which_a_contribution_to_a_later_round_begins():
     ahead = replace(core.contribution("0", 7), unasked=True, base=(1, 1))
     core.receive("0", ahead, payload="x")
     applied(core, 0)
-    assert (core.core.run.versions[0], core.core.run.kept_from[0]) == ((1, 2), 1)
+    assert (core.core.run.versions[0], core.core.run.fragments.kept_from[0]) == ((1, 2), 1)
 
 
 def test_a_last_difference_from_a_forgotten_version_is_asked_for_as_values():

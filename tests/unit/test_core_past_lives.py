@@ -41,9 +41,9 @@ def restarted(lives: int) -> ScriptedCore:
 def test_only_the_last_life_has_an_account_of_its_own() -> None:
     core = restarted(100)
     run = core.core.run
-    assert set(run.accounts) == {"1-a", "life99"}
-    assert run.past["0"].lives == 100 and set(run.past) == {"0"}
-    assert run.generations == {"0": 101, "1": 1} and set(run.slots) == {"0", "1"}
+    assert set(run.tokens.accounts) == {"1-a", "life99"}
+    assert run.tokens.past["0"].lives == 100 and set(run.tokens.past) == {"0"}
+    assert run.arrivals.generations == {"0": 101, "1": 1} and set(run.arrivals.slots) == {"0", "1"}
     seen = [row for row in core.events("contribution") if row["verdict"] == "accepted"]
     for p, (processed, merged, lost, pending) in enumerate(sums(core.core, "0")):
         assert processed == 101 * TOKENS == merged + lost + pending
@@ -60,10 +60,12 @@ def test_what_a_round_still_holds_of_a_past_life_is_merged_before_its_books_clos
     core.receive("0", core.contribution("0", 1), payload="x")
     core.core.disconnected("0", core.now)
     live_and_die(core, 0)
-    assert "0-a" in core.core.run.accounts  # its contribution may yet be merged
+    assert "0-a" in core.core.run.tokens.accounts  # its contribution may yet be merged
     core.receive("1", core.contribution("1", 1), payload="y")
     assert [held.learner for held in core.merges[0].contributions] == ["0", "1"]
-    assert "0-a" not in core.core.run.accounts and core.core.run.past["0"].merged[0] > 0
+    assert (
+        "0-a" not in core.core.run.tokens.accounts and core.core.run.tokens.past["0"].merged[0] > 0
+    )
 
 
 def test_a_checkpoint_carries_the_past() -> None:
@@ -86,7 +88,7 @@ def test_a_checkpoint_from_before_there_was_a_past_loads() -> None:
     before = sums(again, "0")
     join = msg.Join(learner="1", incarnation="1-b", number=1, tensors=core.core.run.layout.tensors)
     again.receive("s", join, 1.0)
-    assert "older" not in again.run.accounts and again.run.past["0"] == PastLives(
+    assert "older" not in again.run.tokens.accounts and again.run.tokens.past["0"] == PastLives(
         [30, 0], [40, 70], 1, 70
     )
     assert sums(again, "0") == before
@@ -98,7 +100,7 @@ def test_a_past_life_does_not_come_back(generation) -> None:
     core.join("0", session="ghost", incarnation="life3", number=9, generation=generation)
     (refused,) = core.sent("ghost", msg.Refused)
     assert refused.fatal and "another process" in refused.reason
-    assert core.core.run.generations["0"] == 61
+    assert core.core.run.arrivals.generations["0"] == 61
 
 
 def test_the_last_life_comes_back_though_the_syncer_restarted() -> None:

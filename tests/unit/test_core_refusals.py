@@ -61,7 +61,7 @@ def test_refused_joins_leave_a_row_a_minute_with_their_count() -> None:
     core.advance(61.0, beats=("0", "1"), stepping=True)
     assert [e["count"] for e in core.events("refused")] == [1, 499]
     assert {e["learner"] for e in core.events("refused")} == {"0"}
-    assert core.core.run.refusals == 500
+    assert core.core.run.notices.refusals == 500
     core.advance(61.0, beats=("0", "1"), stepping=True)
     assert len(core.events("refused")) == 2 and not core.core.admission.refused.minutes
 
@@ -186,7 +186,7 @@ def test_a_contribution_is_refused_whole_and_its_learner_told(change, reason) ->
     (verdict,) = core.sent("0", msg.Verdict)
     assert (verdict.reason, verdict.reload) == (reason, False)
     assert core.events("contribution")[-1]["verdict"] == reason
-    assert core.core.run.refusals == 1
+    assert core.core.run.notices.refusals == 1
     round_ = core.core.run.book.open[0]
     assert not round_.contributions
     assert set(round_.unanswered) == {"1"}  # taken off the roster
@@ -205,7 +205,7 @@ def test_a_contribution_refused_again_and_again_leaves_a_bounded_number_of_rows(
     core.carry_out()
     rows = core.events("contribution")
     assert [e["verdict"] for e in rows] == ["layout"] * MOST_ROWS + ["checksum"] * 2
-    assert core.core.run.refusals == len(core.sent("0", msg.Verdict)) == 5 * MOST_ROWS + 4
+    assert core.core.run.notices.refusals == len(core.sent("0", msg.Verdict)) == 5 * MOST_ROWS + 4
     assert not core.events("refused")
     core.advance(MINUTE_S + 1.0, beats=("0", "1"), stepping=True)
     (row,) = core.events("refused")  # the count of the rest
@@ -241,7 +241,7 @@ def test_a_contribution_that_an_apply_has_overtaken_is_late_and_not_refused() ->
     assert core.events("lost")[-1]["cause"] == "absent"
     core.receive("1", slow, payload="late")
     assert core.events("contribution")[-1]["verdict"] == "late"
-    assert core.core.run.refusals == 0 and not core.sent("1", msg.Verdict)
+    assert core.core.run.notices.refusals == 0 and not core.sent("1", msg.Verdict)
 
 
 def test_the_guard_rejects_at_the_close() -> None:
@@ -266,7 +266,7 @@ def test_a_snapshot_sent_again_merges_once() -> None:
     (merge,) = core.merges
     assert [held.learner for held in merge.contributions] == ["0", "1"]
     assert core.core.run.ledger("0")[0]["merged"] == mine.tokens
-    assert not core.sent("0", msg.Verdict) and core.core.run.refusals == 0
+    assert not core.sent("0", msg.Verdict) and core.core.run.notices.refusals == 0
 
 
 def test_a_merge_tells_up_to_which_step_it_has_each_learners_work() -> None:
@@ -356,7 +356,7 @@ def test_a_straggler_is_told_to_finish() -> None:
     assert not core.sent("1", msg.FinishNow)
     core.advance(1.1, beats=("0", "1"), stepping=True)
     assert "every other learner has finished" in core.sent("1", msg.FinishNow)[0].reason
-    assert "learner 1 is stopped at step" in core.core.run.warned["cut off 1"]
+    assert "learner 1 is stopped at step" in core.core.run.notices.warned["cut off 1"]
 
 
 def test_a_finished_learner_waits_no_longer_than_flush() -> None:
@@ -376,7 +376,7 @@ def test_a_released_learner_that_falls_silent_has_finished() -> None:
     assert core.sent("0", msg.Released)
     core.advance(core.config.timeouts.lease + 1, beats=("1",), stepping=True)
     assert not core.events("dead") and core.events("leave")[-1]["cause"] == "finished"
-    assert core.core.run.finished_learners == {"0"} and not core.core.run.lost_at
+    assert core.core.run.exits.finished == {"0"} and not core.core.run.exits.lost_at
 
 
 def test_version_0_is_asked_for_again_and_of_the_next_when_its_source_dies() -> None:
@@ -386,7 +386,7 @@ def test_version_0_is_asked_for_again_and_of_the_next_when_its_source_dies() -> 
     assert core.sent("0", msg.Welcome)[0].send_initial
     assert not core.sent("1", msg.Welcome)[0].send_initial
     core.advance(core.config.timeouts.connect / 2 + 0.1, beats=("0", "1"))
-    asked = msg.SendInitial(generation=1, fragments=tuple(core.core.run.initial_missing))
+    asked = msg.SendInitial(generation=1, fragments=tuple(core.core.run.first_weights.missing))
     # nothing has come from the first, which may be busy with its hooks
     assert asked.fragments and core.sent("1", msg.SendInitial) == [asked]
     assert core.sent("0", msg.SendInitial) == []

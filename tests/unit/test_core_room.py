@@ -44,7 +44,7 @@ def asked_whole(core: ScriptedCore, learner: str) -> list[int]:
 def test_a_pull_for_a_whole_fragment_waits_until_the_learner_s_others_are_merged() -> None:
     core = after_a_first_round("0", "1").opened(3)
     contribute(core, "0", 2)
-    core.core.run.kept_from[0] = 1
+    core.core.run.fragments.kept_from[0] = 1
     contribute(core, "0", 3, base=(1, 0))
     core.advance(10.0, beats=("0", "1"), stepping=True)
     assert asked_whole(core, "0") == []
@@ -61,7 +61,7 @@ def test_last_rounds_pass_over_a_fragment_whose_place_a_later_one_has_taken() ->
     steps = core.steps["0"]
     core.receive("0", msg.Finish(generation=1, step=steps, odometer=TOKENS * steps))
     first, second = [pull.round for pull in core.sent("0", msg.Pull) if pull.final]
-    core.core.run.kept_from[0] = 1
+    core.core.run.fragments.kept_from[0] = 1
     contribute(core, "0", first, base=(1, 0), final=True)
     contribute(core, "0", second, final=True)
     assert asked_whole(core, "0") == [first + 2]
@@ -292,7 +292,7 @@ def test_a_small_place_is_kept_only_where_a_difference_is_sure_to_do() -> None:
 
 def test_no_small_place_is_kept_for_a_re_anchor() -> None:
     core = synchronous("0")
-    core.core.run.reanchor.add(0)
+    core.core.run.fragments.reanchor.add(0)
     apply(core, "0", 0)
     assert allowed(core) == 2
 

@@ -464,20 +464,6 @@ def test_a_reload_is_taken_whole_and_hands_nothing_in_before():
     assert only(core.boundary(0.0), Contribution).header.steps == 1
 
 
-@pytest.mark.parametrize("apply", ["overwrite", "rebase", "mix"])
-def test_falling_back_leaves_nothing_of_what_was_trained(apply):
-    core, values = make(algorithm={"apply": apply}, falls_back=True)
-    step(core, values)
-    core.on_pull(pull(), 0.0)
-    assert only(core.boundary(0.0), Contribution).anchor is None  # as values, although Θ is kept
-    step(core, values, by=float("nan"))
-    core.fall_back()
-    assert values.tensors[0]["p0"].item() == 0.0 and core.join_state().pending == ((0, 0),)
-    core.on_fragment(*fragment(version=(1, 1), round_=(1, 1), merged_upto=(1, 1), value=2.0))
-    assert only(core.boundary(0.0), Applied).tokens == 0
-    assert values.tensors[0]["p0"].item() == (1.0 if apply == "mix" else 2.0)
-
-
 def test_a_reload_promised_by_a_generation_that_is_over_is_not_waited_for():
     core, values = make()
     step(core, values)

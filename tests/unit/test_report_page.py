@@ -318,7 +318,7 @@ def test_a_pause_does_not_begin_at_the_first_step() -> None:
 
 def test_byte_rates_hold_every_byte() -> None:
     summary = summarize(small_tape())
-    edges, up, down = read_series(small_tape()).byte_rates()
+    edges, up, down = read_series(small_tape()).traffic.byte_rates()
     assert len(edges) > 3
     width = edges[1]
     assert sum(up) * width == pytest.approx(summary["bytes"]["up"])

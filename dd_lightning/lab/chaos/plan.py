@@ -142,7 +142,6 @@ class RunShape:
         max_steps: of a learner; infinite where that is not known.
         step_floor_s: no step is shorter; 0 where that is not known.
         first_checkpoint_s: about when the syncer's first checkpoint is due.
-        guarded: deprecated, without effect.
         virtual: processes and disk are simulated, so nothing is asked of this machine.
     """
 
@@ -151,7 +150,6 @@ class RunShape:
     max_steps: float
     step_floor_s: float = 0.0
     first_checkpoint_s: float = 0.0
-    guarded: int = 0
     virtual: bool = False
     syncers: int = 1
 

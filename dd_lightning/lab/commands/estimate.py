@@ -50,12 +50,13 @@ from dd_lightning.lab.launch.configuration.site_settings import sites_of, with_s
 from dd_lightning.lab.launch.settings import NO_NETWORK, check_settings, is_data_parallel
 from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.report.stored_settings import is_below
-from dd_lightning.lab.simulate.estimate import USUAL_TENSORS, Estimate, Machine, estimate_run
+from dd_lightning.lab.simulate.estimate import Estimate, Machine, estimate_run
 from dd_lightning.lab.simulate.estimate_defaults import DEFAULT_MEMORY_BYTES
 from dd_lightning.lab.simulate.estimate_plan import Plan, Planner, Run
 from dd_lightning.lab.simulate.goodput import FleetParameters, simulate_fleet
 from dd_lightning.learner.process.machine import CPUS_PER_GPU, codec_threads, node_memory
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.defaults.merge_cost import USUAL_TENSORS
 from dd_lightning.protocol.layout import build_layout
 from dd_lightning.protocol.messages import TensorInfo
 from dd_lightning.protocol.saving.checkpoint_interval import (

@@ -85,7 +85,6 @@ from dd_lightning.lab.launch.view import (
     next_lines,
     open_view,
     result_lines,
-    setting_as_typed,
 )
 from dd_lightning.lab.report.aim_view import with_choices
 from dd_lightning.lab.report.code_versions import record_code
@@ -95,6 +94,7 @@ from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.records.loggers import archive_aim_run
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import RunLock
 

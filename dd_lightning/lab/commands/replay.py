@@ -92,8 +92,7 @@ def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
     from dd_lightning.lab.launch.settings import check_settings
     from dd_lightning.lab.simulate.replay import Replay
     from dd_lightning.lab.simulate.replay_script import Script
-    from dd_lightning.lab.simulate.what_if import run_what_if as run_what_if
-    from dd_lightning.lab.simulate.what_if import what_if_settings
+    from dd_lightning.lab.simulate.what_if import run_what_if, what_if_settings
 
     for name in ("lightning.pytorch.utilities.rank_zero", "lightning.fabric.utilities.seed"):
         logging.getLogger(name).setLevel(logging.ERROR)

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Protocol
 
 from dd_lightning.lab.launch.jobs.learner_command import learner_command, learner_identity
-from dd_lightning.lab.launch.jobs.syncers import syncer_arguments
+from dd_lightning.lab.launch.jobs.syncers import KEYS, syncer_arguments
 from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.lab.launch.starter import CONFIG, KEYS
+from dd_lightning.lab.launch.starter import CONFIG
 from dd_lightning.lab.launch.supervision import FINISHED_CODE, LEFT_CODE, SYNCER
 from dd_lightning.transport.keys import LEARNER
 

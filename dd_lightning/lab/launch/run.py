@@ -24,6 +24,7 @@ from dd_lightning.lab.chaos.injector import RunChaos, SmallDisk
 from dd_lightning.lab.chaos.orders import pause, resume
 from dd_lightning.lab.launch.finish import finish_run
 from dd_lightning.lab.launch.jobs.patience import AT_END_BYTES, WRITTEN_BYTES, Patience
+from dd_lightning.lab.launch.jobs.restarts import DONE, LEFT
 from dd_lightning.lab.launch.processes import (
     AT_SECOND_CTRL_C,
     Child,
@@ -35,11 +36,9 @@ from dd_lightning.lab.launch.processes import (
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import ChildFailed, ProcessStarter, write_configs
 from dd_lightning.lab.launch.supervision import (
-    DONE,
     EVALUATOR,
     GIVE_UP,
     LEARNER_PREFIX,
-    LEFT,
     PROXY,
     RESTART,
     SYNCER,

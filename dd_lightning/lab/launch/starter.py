@@ -29,9 +29,7 @@ from dd_lightning.lab.launch.jobs.devices import COUNT, PROBLEM, deal_gpus, visi
 from dd_lightning.lab.launch.jobs.learner_command import learner_command, learner_identity
 from dd_lightning.lab.launch.jobs.logs import DataProgress
 from dd_lightning.lab.launch.jobs.patience import AT_START_BYTES, Patience
-from dd_lightning.lab.launch.jobs.syncers import KEYS as KEYS
-from dd_lightning.lab.launch.jobs.syncers import SYNCER_CONFIG as SYNCER_CONFIG
-from dd_lightning.lab.launch.jobs.syncers import make_folders, syncer_arguments
+from dd_lightning.lab.launch.jobs.syncers import KEYS, SYNCER_CONFIG, make_folders, syncer_arguments
 from dd_lightning.lab.launch.processes import Child, Interrupt, scrubbed_environment
 from dd_lightning.lab.launch.settings import Settings, learner_values, parse_listen
 from dd_lightning.lab.launch.supervision import (

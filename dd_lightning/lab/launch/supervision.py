@@ -16,9 +16,7 @@ from typing import Any, NamedTuple
 
 from dd_lightning.errors import REPLACED, ExitCode
 from dd_lightning.lab.chaos.orders import NewRows
-from dd_lightning.lab.launch.jobs.restarts import DONE as DONE
 from dd_lightning.lab.launch.jobs.restarts import GIVE_UP, RESTART, Restarts
-from dd_lightning.lab.launch.jobs.restarts import LEFT as LEFT
 from dd_lightning.lab.launch.jobs.restarts import MOST_BACK_OFF_S as MOST_BACK_OFF_S
 from dd_lightning.lab.launch.processes import Child
 from dd_lightning.protocol.safeguards.health import KEPT_OUT

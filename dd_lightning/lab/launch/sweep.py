@@ -49,7 +49,7 @@ from dd_lightning.lab.launch.resuming.own_code import own_code
 from dd_lightning.lab.launch.run_files import check_unused, remove_empty_folders, written_files
 from dd_lightning.lab.launch.settings import LAST, check_settings
 from dd_lightning.lab.launch.starter import CONFIG, CUTS
-from dd_lightning.lab.launch.view import dashboard_lines, setting_as_typed
+from dd_lightning.lab.launch.view import dashboard_lines
 from dd_lightning.lab.report.code_versions import edited_since
 from dd_lightning.lab.report.measures import (
     JOB,
@@ -74,6 +74,7 @@ from dd_lightning.records.points import SWEPT as SWEPT_KEY
 from dd_lightning.records.summary import read_summary, total_of
 from dd_lightning.records.tape import SUMMARY, TAPE, runs_in
 from dd_lightning.settings.masking import mask
+from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.settings.yaml_files import read_stored, write_stored
 from dd_lightning.syncer.history import UNDONE
 from dd_lightning.version import __version__

@@ -46,8 +46,6 @@ from dd_lightning.lab.launch.training.task_trainer import (
     is_built_in,
     trainer_arguments,
 )
-from dd_lightning.lab.launch.training.task_trainer import precision_here as precision_here
-from dd_lightning.lab.launch.training.validation import VALIDATION_LOSS as VALIDATION_LOSS
 from dd_lightning.lab.launch.training.validation import (
     Load,
     Validation,

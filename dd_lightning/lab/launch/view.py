@@ -30,7 +30,7 @@ from dd_lightning.records.quality import example_lines, metric_line
 from dd_lightning.records.summary import total_of
 from dd_lightning.records.tape import EVALUATIONS, PAGE, SUMMARY, TAPE, read_evaluations
 from dd_lightning.records.tape_parts import uncompressed
-from dd_lightning.settings.overrides import setting_as_typed as setting_as_typed
+from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.settings.yaml_files import read_stored
 
 TOLD = (b'{"event":"note"', b'{"event":"warning"')  # lines of the tape, as they begin

@@ -175,7 +175,7 @@ def draw_train_loss(series: Series) -> Figure:
         for name, site in sites.items()
     ]
     labels += [f"{len(others)} others"] if others else []
-    if series.has_forgotten:  # their own curves are gone, and with them the run's beginning
+    if series.merges.has_forgotten:  # their own curves are gone, and with them the run's beginning
         mean = sorted(_means(series.mean_train_loss, MOST_POINTS))
         lines[:0] = axes.plot(*zip(*mean, strict=True), color=style.INK, linewidth=2, zorder=4)
         labels.insert(0, "mean of all")
@@ -217,10 +217,10 @@ def draw_agreement(series: Series) -> Figure:
     figure, (axes,) = new_figure()
     time_axis(axes, bool(series.stops), series.is_simulated)
     axes.set_ylabel("agreement (1: same direction)")
-    if not series.agreements:
+    if not series.merges.agreements:
         draw_empty(axes, "no merge had two contributions")
         return figure
-    points = series.agreements
+    points = series.merges.agreements
     dots = points[:: -(-len(points) // (2 * MOST_POINTS))]
     look = {"color": style.GREY, "markersize": 5, "alpha": 0.5, "label": "one merge"}
     axes.plot(*zip(*dots, strict=True), "o", **look)
@@ -243,10 +243,10 @@ def draw_bytes(series: Series) -> Figure:
     time_axis(axes, bool(series.stops), series.is_simulated)
     axes.set_ylabel("bytes per second")
     axes.yaxis.set_major_formatter(engineering("B/s"))
-    if not series.transfers:
+    if not series.traffic.transfers:
         draw_empty(axes, "no bytes in the event log")
         return figure
-    edges, up, down = series.byte_rates()
+    edges, up, down = series.traffic.byte_rates()
     axes.stairs(up, edges, color=style.BLUE, linewidth=2.5, label="all learners, up")
     # dashed: where both are equal, the line below shows through
     axes.stairs(down, edges, color=style.ORANGE, linestyle="--", linewidth=2.5, label="down")
@@ -262,11 +262,11 @@ def draw_contributors(series: Series, num_learners: int) -> Figure:
     figure, (axes,) = new_figure()
     time_axis(axes, bool(series.stops), series.is_simulated)
     axes.set_ylabel("contributors of a merge")
-    if not series.contributors:
+    if not series.merges.contributors:
         draw_empty(axes, "no merge in the event log")
         return figure
-    times, counts = zip(*series.contributors, strict=True)
-    thin = series.contributors.stride
+    times, counts = zip(*series.merges.contributors, strict=True)
+    thin = series.merges.contributors.stride
     label = "one merge" if thin == 1 else f"one merge (1 in {thin} shown)"
     dots = {"color": style.GREY, "markersize": 5, "alpha": 0.5, "label": label}
     axes.plot(times, counts, "o", **dots)
@@ -304,12 +304,12 @@ def draw_timeline(series: Series) -> Figure:
     _draw_lanes(top, lanes, series)
     middle.set_ylabel("step (s)" if series.is_data_parallel else "round (s)")
     bottom.set_ylabel("steps" if series.is_data_parallel else "global version")
-    if series.durations:
+    if series.merges.durations:
         parts = ("opening to quorum", "grace")
         if series.is_data_parallel:
             parts = ("slowest member computes", "all-reduce")
-        _draw_durations(middle, series.durations, *parts)
-        _draw_versions(bottom, series.versions)
+        _draw_durations(middle, series.merges.durations, *parts)
+        _draw_versions(bottom, series.merges.versions)
     else:
         draw_empty(middle, "no merge")
         draw_empty(bottom, "version 0")
@@ -324,7 +324,7 @@ def _draw_lanes(axes: Axes, lanes: Mapping[str, Sequence[Span]], series: Series)
     if not lanes:
         draw_empty(axes, "no learner came")
         return
-    every = series.marked_every
+    every = series.merges.marked_every
     for row, (learner, lane) in enumerate(lanes.items()):
         for state, colour in LANE_COLOURS.items():
             thinnest = series.end_s / 250 if state == AWAY else 0.0  # short absences must be seen
@@ -334,12 +334,12 @@ def _draw_lanes(axes: Axes, lanes: Mapping[str, Sequence[Span]], series: Series)
                 if one.state == state
             ]
             axes.broken_barh(spans, (row - 0.36, 0.72), color=colour, linewidth=0)
-        times = [at_s for at_s, _ in series.contributed[learner]]
+        times = [at_s for at_s, _ in series.merges.contributed[learner]]
         axes.vlines(times, row - 0.22, row + 0.22, color=style.INK, linewidth=1.2)
     for state in {one.state: None for lane in lanes.values() for one in lane}:
         label = "offline" if state == AWAY else state
         axes.broken_barh([], (0, 0), color=LANE_COLOURS[state], label=label)
-    if any(series.contributed.values()):
+    if any(series.merges.contributed.values()):
         label = "contribution" if every == 1 else f"contribution (1 round in {every})"
         axes.plot([], [], "|", markersize=12, markeredgewidth=1.5, color=style.INK, label=label)
     _draw_faults(axes, list(lanes), series)

@@ -250,14 +250,14 @@ def _largest_fragment(run: StudyRun) -> float | None:
 
 def _link_needed(run: StudyRun) -> float | None:
     """Mbit/s by which the largest fragment (float32) is sent before the next round opens."""
-    gaps = [gap_s for _, gap_s in run.series.round_gaps]
+    gaps = [gap_s for _, gap_s in run.series.merges.round_gaps]
     gap_s = statistics.median(gaps) if gaps else 0.0
     return 32 * max(run.series.elements, default=0) / gap_s / 1e6 if gap_s > 0 else None
 
 
 def _least_weight_share(run: StudyRun) -> float | None:
     """Share of the learner that counted least, over all merges; 1 / learners if all are equal."""
-    shares = run.series.shares
+    shares = run.series.merges.shares
     merges = sum(shares.values())
     return (
         min(shares.get(one, 0.0) for one in run.summary["per_learner"]) / merges if merges else None
@@ -265,7 +265,7 @@ def _least_weight_share(run: StudyRun) -> float | None:
 
 
 def _agreement(run: StudyRun) -> float | None:
-    return run.series.mean_agreement
+    return run.series.merges.mean_agreement
 
 
 def _seconds(run: StudyRun) -> float:
@@ -274,7 +274,7 @@ def _seconds(run: StudyRun) -> float:
 
 def _training_seconds(run: StudyRun) -> float | None:
     """From the first step to the run's end: without the start-up, but with the last merges."""
-    began_s = run.series.first_step_s
+    began_s = run.series.timeline.first_step_s
     return None if began_s is None else _seconds(run) - began_s
 
 
@@ -384,7 +384,7 @@ def measure_of(name: str) -> Measure:
     """One of `MEASURES`, a task's `metrics.NAME`, or the mean of a merge rule's `merge.NAME`."""
     if name.startswith(OF_MERGES):
         logged = name.removeprefix(OF_MERGES)
-        return Measure(metric_label(logged), lambda run: run.series.merge_means.get(logged))
+        return Measure(metric_label(logged), lambda run: run.series.merges.merge_means.get(logged))
     if name.startswith("metrics."):
         return Measure(metric_label(name.removeprefix("metrics.")), name, form=".4f")
     return MEASURES[name]

@@ -193,8 +193,8 @@ def _about_time(summary: Summary, series: Series) -> str:
         f"{summary['goodput']:.1%} of the time allocated to them was computing (goodput) and "
         f"{summary['tokens_merged_share']:.1%} of their tokens were merged"
     )
-    if series.durations and not series.is_data_parallel:
-        longest_s = max(quorum_s + grace_s for _, quorum_s, grace_s in series.durations)
+    if series.merges.durations and not series.is_data_parallel:
+        longest_s = max(quorum_s + grace_s for _, quorum_s, grace_s in series.merges.durations)
         text += f"; no round took longer than {format_seconds(longest_s)}"
     return text
 
@@ -381,7 +381,7 @@ def _numbers(summary: Summary, series: Series) -> dict[str, str]:
         "uptime": f"{summary['uptime']:.1%}",
         **dict(known[1:]),
         **{metric_label(name): text for name, text in metrics.items()},
-        "agreement": _number(series.mean_agreement, form=".2f"),
+        "agreement": _number(series.merges.mean_agreement, form=".2f"),
         "rounds merged": f"{summary['rounds']:,}",
         "merges per fragment": _number(summary["merges_per_fragment"]["mean"]),
         "contributors per merge": _number(summary["contributors"]["mean"]),

@@ -67,7 +67,7 @@ def _points(run: StudyRun, axis: str, validation_set: str | None = None) -> np.n
     elif axis == "tokens":
         xs = np.array([evaluation.tokens for evaluation in trained])
     elif axis == "bytes":
-        xs = np.add(*series.sent(xs))
+        xs = np.add(*series.traffic.sent(xs))
     kept: list[tuple[float, float]] = []
     for x, evaluation in zip(xs, trained, strict=True):
         while kept and kept[-1][0] >= x:  # a rollback has undone these

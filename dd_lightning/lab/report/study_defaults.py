@@ -17,7 +17,9 @@ def with_default_measures(
     plan: StudyPlan, runs: Sequence[StudyRun], swept: Sequence[str]
 ) -> StudyPlan:
     """Add the validation sets, what merge rules log, and for networks the time to a loss."""
-    logged = dict.fromkeys(OF_MERGES + name for run in runs for name in run.series.merge_means)
+    logged = dict.fromkeys(
+        OF_MERGES + name for run in runs for name in run.series.merges.merge_means
+    )
     measures = [*plan.measures, *list(logged)[:MOST_LOGGED_COLUMNS]]
     metrics = (name for run in runs for name in run.summary["metrics"])
     sets = dict.fromkeys(f"metrics.{name}" for name in metrics if validation_set_of(name))

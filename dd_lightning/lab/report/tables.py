@@ -101,7 +101,7 @@ def _read_run(folder: Path) -> StudyRun:
 
 def _measures(run: StudyRun) -> dict[str, float | None]:
     metrics = [f"metrics.{name}" for name in run.summary["metrics"]]
-    logged = [OF_MERGES + name for name in run.series.merge_means]
+    logged = [OF_MERGES + name for name in run.series.merges.merge_means]
     return {name: measure_of(name).of(run) for name in (LOSS, *metrics, *logged, *MEASURES)}
 
 

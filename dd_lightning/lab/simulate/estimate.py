@@ -41,8 +41,7 @@ from dd_lightning.learner.process.machine import (
 )
 from dd_lightning.protocol.bandwidth.link_plan import RETURN_USE, cost, too_few_merges
 from dd_lightning.protocol.config import AUTO, LATE_SHARE, AlgorithmConfig, SyncerConfig
-from dd_lightning.protocol.defaults.merge_cost import USUAL_TENSORS as USUAL_TENSORS
-from dd_lightning.protocol.defaults.merge_cost import MergeCost
+from dd_lightning.protocol.defaults.merge_cost import USUAL_TENSORS, MergeCost
 from dd_lightning.protocol.delivery.download_plan import group_of
 from dd_lightning.protocol.delivery.first_download import LEAST_ELEMENTS
 from dd_lightning.protocol.layout import Layout

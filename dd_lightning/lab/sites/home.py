@@ -28,9 +28,10 @@ from dd_lightning.lab.launch.configuration.site_settings import (
     with_ranks,
 )
 from dd_lightning.lab.launch.head import HeadHost
+from dd_lightning.lab.launch.jobs.syncers import KEYS
 from dd_lightning.lab.launch.run import WATCH_S, Outcome, Run
 from dd_lightning.lab.launch.settings import Settings, check_site
-from dd_lightning.lab.launch.starter import CONFIG, KEYS
+from dd_lightning.lab.launch.starter import CONFIG
 from dd_lightning.lab.launch.view import View
 from dd_lightning.lab.sites.changes import write_changes
 from dd_lightning.lab.sites.site_file import FOLDER, SiteFile, site_path, write_site_file

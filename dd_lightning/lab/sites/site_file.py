@@ -29,10 +29,9 @@ from dd_lightning.lab.launch.configuration.site_settings import (
     sites_of,
 )
 from dd_lightning.lab.launch.configuration.syncer_settings import value_at
-from dd_lightning.lab.launch.jobs.syncers import make_folders
+from dd_lightning.lab.launch.jobs.syncers import KEYS, make_folders
 from dd_lightning.lab.launch.resuming.steering import has_one_rate
 from dd_lightning.lab.launch.settings import Experiment, check_site, is_streamed
-from dd_lightning.lab.launch.starter import KEYS
 from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.settings.yaml_files import checksum_line, read_checked
 from dd_lightning.stored.site_file import FORMAT, KNOWN_FORMATS, migrate_site_file

@@ -11,6 +11,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from dd_lightning.errors import some_names
 from dd_lightning.learner.checks.base import Check, Closure, Training
 from dd_lightning.learner.state.entries import Entries, is_plain
 from dd_lightning.learner.state.sample import (
@@ -19,7 +20,6 @@ from dd_lightning.learner.state.sample import (
 from dd_lightning.learner.transfers import Late
 from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import TensorInfo
-from dd_lightning.protocol.model.fates import some_names
 
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 LEAST_JUMP = 0.1  # of a tensor's norm; smaller changes, as from rounding, are ignored

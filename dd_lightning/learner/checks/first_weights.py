@@ -5,10 +5,10 @@ from __future__ import annotations
 from torch import Tensor, nn
 
 from dd_lightning.algorithm.fragments import canonical_name
+from dd_lightning.errors import some_names
 from dd_lightning.learner.state.entries import is_plain
 from dd_lightning.learner.state.sample import SAMPLE, copied_sample
 from dd_lightning.protocol.messages import MOST_REMARK_CHARACTERS, Remark
-from dd_lightning.protocol.model.fates import some_names
 
 ELEMENTS = 256  # of each tensor
 ROUNDING = 0.25  # a relative difference that a download in few bits may cause

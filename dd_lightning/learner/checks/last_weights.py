@@ -13,6 +13,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
+from dd_lightning.errors import some_names
 from dd_lightning.learner.checks.base import Check, Training
 from dd_lightning.learner.shards import is_dtensor, local_part
 from dd_lightning.learner.state.entries import Entries, is_plain
@@ -23,7 +24,6 @@ from dd_lightning.learner.state.sample import (
     sample_of,
     spread,
 )
-from dd_lightning.protocol.model.fates import some_names
 
 log = logging.getLogger(__name__)
 

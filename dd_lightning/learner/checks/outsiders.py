@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from dd_lightning.errors import some_names
 from dd_lightning.learner.checks.base import Check, Training
 from dd_lightning.learner.state.entries import stepped_outside
-from dd_lightning.protocol.model.fates import some_names
 
 
 class Outsiders(Check):

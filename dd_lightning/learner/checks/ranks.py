@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from dd_lightning.algorithm.fragments import canonical_name
-from dd_lightning.errors import SettingError
+from dd_lightning.errors import SettingError, some_names
 from dd_lightning.learner.checks.gradients import OwnGradients
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.errors import PrintedAlone
@@ -27,7 +27,6 @@ from dd_lightning.learner.state.entries import Entries, is_plain, stepped_by
 from dd_lightning.learner.state.sample import copied_sample, rounded_sample
 from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import TensorInfo
-from dd_lightning.protocol.model.fates import some_names
 from dd_lightning.transport.extra import digest_of
 
 STEPS = 3  # after which parameters are compared again; a warm-up begins with a rate of 0

@@ -18,8 +18,9 @@ from dd_lightning.learner.data.divided_twice import check_division
 from dd_lightning.learner.data.drawn import DrawnSamples, sketch_indices
 from dd_lightning.learner.data.epochs import epoch_remark
 from dd_lightning.learner.data.order import DataOrder
-from dd_lightning.learner.data.splits import Sketch, length_of, sketch_split
+from dd_lightning.learner.data.splits import Sketch, sketch_split
 from dd_lightning.learner.data.tar_shards import parts_read
+from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.wrappers import UncopiedHook
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.messages import DataSummary, FirstBatches, Message, Remark

@@ -17,7 +17,6 @@ import torch
 from torch.utils.data import DataLoader, Subset, SubsetRandomSampler
 
 from dd_lightning.learner.data.randomness import parts_of
-from dd_lightning.learner.loaders import length_of as length_of
 from dd_lightning.learner.loaders import unguarded_length
 from dd_lightning.protocol.messages import MOST_KEYS
 

@@ -11,8 +11,8 @@ from typing import Any
 
 from torch import Tensor
 
+from dd_lightning.errors import some_names
 from dd_lightning.learner.exchange.joining import Session
-from dd_lightning.protocol.model.fates import some_names
 
 log = logging.getLogger(__name__)
 PREFIX = "global/"

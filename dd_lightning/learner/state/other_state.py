@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from dd_lightning.algorithm.fragments import canonical_name
+from dd_lightning.errors import some_names
 from dd_lightning.hub_models.pretrained import describe, find_pretrained
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.shards import full_shape
@@ -34,7 +35,6 @@ from dd_lightning.protocol.model.fates import (
     SMALL_CONSTANT_BYTES,
     Fate,
     Why,
-    some_names,
 )
 from dd_lightning.transport.extra import (
     can_average,

@@ -17,7 +17,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dd_lightning.protocol.clock.corrections import Corrections
-from dd_lightning.protocol.clock.follower import Follower as Follower
 from dd_lightning.protocol.clock.sizes import Size, reached_by_most, size_of
 from dd_lightning.protocol.clock.speed import RunSpeed, typical_step_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD

@@ -17,7 +17,6 @@ from dd_lightning.protocol.actions import (
 from dd_lightning.protocol.bandwidth.link_plan import FULL_BITS, WHOLE_BITS, cost
 from dd_lightning.protocol.delivery.downlinks import Downlinks
 from dd_lightning.protocol.delivery.download_plan import DownloadPlanner
-from dd_lightning.protocol.delivery.download_plan import group_of as group_of
 from dd_lightning.protocol.delivery.held_copies import HeldCopies
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Version

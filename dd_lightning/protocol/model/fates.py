@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from dd_lightning.errors import some_names as some_names
+from dd_lightning.errors import some_names
 from dd_lightning.protocol.messages import Extra
 from dd_lightning.protocol.run_state import SyncerPlugin
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+from dd_lightning.errors import some_names
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Remark, UnsavedBuffers
-from dd_lightning.protocol.model.fates import some_names
 from dd_lightning.protocol.run_state import SyncerPlugin
 
 MOST_REMARKS = 16  # of one learner

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from dd_lightning.protocol.model.fates import some_names
+from dd_lightning.errors import some_names
 from dd_lightning.protocol.run_state import RunState
 from dd_lightning.protocol.sites.attendance import NOTABLE_SHARE
 

@@ -23,7 +23,7 @@ from dd_lightning.lab.launch.task import check_task
 from dd_lightning.lab.launch.view import next_lines
 from dd_lightning.lab.simulate.data_parallel import DataParallelRun
 from dd_lightning.lab.simulate.run import SimulatedRun
-from dd_lightning.records.loggers import archive_aim_run, check_loggers, close_logs, open_logs
+from dd_lightning.records.loggers import archive_aim_run, check_loggers, close_logs, follow_tape
 from dd_lightning.records.points import RunInfo
 from dd_lightning.records.tape import read_evaluations
 from tests.simulated_runs import TINY, Silent, settings_of
@@ -116,7 +116,7 @@ def test_ctrl_c_during_the_report_ends_the_sweep_and_points_change_nothing(
 def test_an_unfinished_run_is_archived_in_aim(tmp_path):
     pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     loggers = check_loggers({"aim": {"repo": str(tmp_path), "name": "cut short"}})
-    close_logs(open_logs(loggers, "run", tmp_path, {}, 0.0), 60.0)
+    close_logs(follow_tape(loggers, "run", tmp_path, {}, 0.0), 60.0)
     archive_aim_run(tmp_path, loggers)
     with closing(sqlite3.connect(tmp_path / ".aim" / "run_metadata.sqlite")) as aim:
         assert list(aim.execute("select name, is_archived from run")) == [("cut short", 1)]

@@ -11,8 +11,8 @@ from torch.utils.data import DataLoader, Dataset, Subset
 from dd_lightning.learner.checks import first_pass, guard, last_weights, outsiders, unsaved
 from dd_lightning.learner.counting import TokenCounter
 from dd_lightning.learner.data.randomness import RandomStreams
-from dd_lightning.learner.data.splits import length_of
 from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.loaders import length_of
 from dd_lightning.protocol.config import SyncerConfig
 from tests.memory_syncer import memory_syncers
 from tests.support.loops import ADDRESS

@@ -63,7 +63,9 @@ def test_a_restarted_script(make, given, used, tmp_path, monkeypatch):
             last_rate(make(lr=0.04), strategy=strategy(), callbacks=[Eviction(file)])
         rate = last_rate(make(lr=given), file, strategy=strategy())
     assert rate == pytest.approx(last_rate(Scheduled(lr=used)))
-    assert ("restored the learning rate 0.04" in str(syncer.core.run.warned)) == (given != used)
+    assert ("restored the learning rate 0.04" in str(syncer.core.run.notices.warned)) == (
+        given != used
+    )
 
 
 @pytest.mark.unit

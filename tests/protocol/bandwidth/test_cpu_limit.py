@@ -26,7 +26,7 @@ def said_by_a_run(other, encode_s, **algorithm):
 
     fleet.at(1.0, encode)
     fleet.run()
-    return " ".join([*fleet.warnings, *fleet.core.run.notes])
+    return " ".join([*fleet.warnings, *fleet.core.run.notices.notes])
 
 
 @pytest.mark.parametrize("codec", ["auto", "int4"])

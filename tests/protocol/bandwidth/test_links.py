@@ -109,7 +109,7 @@ def test_a_thin_link_is_merged_on_time_and_holds_up_nobody(link, up, down, monke
     of_a_large_model(monkeypatch)
     fleet = fleet_of(GOOD, link, steps=180).run()
     assert (link_of(fleet, "1").up.allowance, link_of(fleet, "1").down.allowance) == (up, down)
-    assert any(f"sends {up.bits} bit" in note for note in fleet.core.run.notes)
+    assert any(f"sends {up.bits} bit" in note for note in fleet.core.run.notices.notes)
     assert fleet.share_merged("1") > 0.7 and fleet.share_merged("0") > 0.85
     assert not late_since(fleet, 60) and fleet.warnings == []
     assert fleet.now < 187 and fleet.core.run.merges > 170 and fleet.lives[0].together

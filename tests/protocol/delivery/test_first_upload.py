@@ -38,24 +38,27 @@ def test_a_much_faster_learner_with_the_same_weights_uploads_all_of_them():
     upload(core, "1", 1, 0.5)
     upload(core, "0", 2, 0.5)
     assert [one.fragments for one in core.sent("1", SendInitial)] == [(1,), (*range(FRAGMENTS),)]
-    assert len(core.core.run.initial_missing) == FRAGMENTS
+    assert len(core.core.run.first_weights.missing) == FRAGMENTS
 
 
 def test_the_first_learners_weights_are_not_replaced_by_different_ones():
     core = after_two_fragments(5.0, 5.0)
     upload(core, "1", 1, 0.5, digest="other")
-    assert core.core.run.initial_from == "0" and "same seed" in core.events("note")[-1]["text"]
+    assert (
+        core.core.run.first_weights.learner == "0"
+        and "same seed" in core.events("note")[-1]["text"]
+    )
 
 
 def test_one_pretrained_fragment_keeps_the_upload_with_the_first_learner():
     core = after_two_fragments(5.0, 5.0, last="pretrained")
     upload(core, "1", 1, 0.5)
-    assert core.core.run.initial_from == "0"
+    assert core.core.run.first_weights.learner == "0"
 
 
 def test_other_weights_after_the_loss_of_the_first_learner_are_warned_of():
     core = after_two_fragments(0.1, 0.1)
-    while core.core.run.initial_from == "0":
+    while core.core.run.first_weights.learner == "0":
         core.advance(5.0, beats=("1",))
     upload(core, "1", 0, 0.1, digest="other")
     assert "of learner 1 replace them" in core.events("warning")[-1]["text"]
@@ -65,7 +68,7 @@ def test_a_slightly_faster_learner_is_probed_once_and_does_not_take_over():
     core = after_two_fragments(5.0, 5.0)
     upload(core, "1", 1, 3.0)
     upload(core, "0", 2, 2.0)
-    assert core.core.run.initial_from == "0" and len(core.sent("1", SendInitial)) == 1
+    assert core.core.run.first_weights.learner == "0" and len(core.sent("1", SendInitial)) == 1
 
 
 def test_nobody_is_probed_when_only_the_hooks_were_slow():

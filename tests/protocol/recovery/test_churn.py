@@ -104,7 +104,7 @@ def test_a_thin_survivor_brings_its_work_also_on_the_fragments_whose_downloads_i
 
 def test_a_second_crash_during_the_recovery_loses_nothing():
     churn = crashed([GOOD, THIN], 400).run(240)
-    assert 0 < len(churn.syncer.core.run.reanchor) < 12
+    assert 0 < len(churn.syncer.core.run.fragments.reanchor) < 12
     churn.restart_syncer(0, 5)
     assert not churn.run().check().said(SAYS_LOSS)
 

@@ -52,7 +52,7 @@ def test_one_fault_costs_one_reload_whatever_is_lost(lost, algorithm):
     fleet.run().finish()
     assert sum(text.startswith("learner 1 is refused") for text in fleet.warnings) == 1
     assert len(fleet.events("guard")) == fleet.current["1"].core.reloads == 1
-    assert fleet.core.run.health.is_sound("1") and not fleet.core.run.problems
+    assert fleet.core.run.health.is_sound("1") and not fleet.core.run.notices.problems
 
 
 def test_after_three_faults_in_a_row_the_process_is_kept_out_and_a_new_one_may_try():
@@ -63,7 +63,7 @@ def test_after_three_faults_in_a_row_the_process_is_kept_out_and_a_new_one_may_t
     assert summarize(fleet.tape)["guard"] == {"1": {"reloads": 2, "kept_out": True}}
     life = fleet.start("1", fleet.now, 70)
     fleet.run().finish()
-    assert all(fleet.core.run.accounts[life.incarnation].merged)
+    assert all(fleet.core.run.tokens.accounts[life.incarnation].merged)
 
 
 def test_nobody_is_kept_out_for_large_updates_at_a_step_that_the_others_have_not_reached():
@@ -92,7 +92,7 @@ def test_after_a_deferral_rounds_wait_for_a_second_learner():
     core.receive("0", core.contribution("0", 1), payload="x")
     core.advance(0.1)
     assert core.opened(2).events("round_open")[-1]["quorum"] == 2
-    assert not core.core.run.refusals and not core.warnings
+    assert not core.core.run.notices.refusals and not core.warnings
 
 
 def watched(*curves):

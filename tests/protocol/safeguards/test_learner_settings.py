@@ -37,7 +37,7 @@ def after_a_crash(key, *losses):
 def test_a_change_is_dated_at_the_restart_of_its_learner():
     core = after_a_crash("task.module.lr", 2.0)
     assert [row["step"] for row in core.events("settings_taken")] == [1020]
-    assert "from step 1020 on, learner 0 has its new task.module.lr" in core.core.run.notes
+    assert "from step 1020 on, learner 0 has its new task.module.lr" in core.core.run.notices.notes
 
 
 def test_harder_data_is_no_ruin_but_a_later_rise_is():

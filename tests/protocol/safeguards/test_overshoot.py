@@ -24,7 +24,7 @@ def warnings_of(lr, momentum, progress):
         if found := measure_step(optimizer, {"w": weights}, {"w": as_source(weights.grad)}):
             core.results.overshoot.merged(*found)
         optimizer.step()
-    return list(core.run.warned.values())
+    return list(core.run.notices.warned.values())
 
 
 def test_a_step_that_overshoots_is_named_with_the_rate_that_would_do():
@@ -38,7 +38,7 @@ def test_the_default_step_is_healthy_with_the_figures_of_a_tuned_long_run(lr, wa
     core = ScriptedCore(4, preset="auto", outer={"lr": lr}).core
     for _ in range(100):
         core.results.overshoot.merged(-0.09, 1.5 * lr)
-    assert bool(core.run.warned) == warns
+    assert bool(core.run.notices.warned) == warns
 
 
 def test_long_steps_on_a_long_slope_are_healthy():

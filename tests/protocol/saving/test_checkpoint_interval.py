@@ -42,7 +42,9 @@ def test_writing_takes_at_most_a_twentieth_of_the_time(parameters, disk_rate):
 
 def test_the_run_says_once_what_a_crash_would_cost():
     core = core_of(124e6)
-    assert sum("up to 15 minutes of training are lost" in one for one in core.run.notes) == 1
+    assert (
+        sum("up to 15 minutes of training are lost" in one for one in core.run.notices.notes) == 1
+    )
     assert len(play(core, lambda _: 10)) * 8 * 124e6 < 0.1e12  # bytes a day
 
 
@@ -65,7 +67,7 @@ def test_a_resumed_run_saves_once_every_fragment_has_been_merged():
 
 def test_a_finished_learner_does_not_wait_for_the_merges_of_others():
     core = ScriptedCore(2).started("0", "1").core
-    core.run.finished_learners.add("0")
+    core.run.exits.finished.add("0")
     assert core.checkpoints.request_for("0")
     core.checkpoints.hand_out(5.0)
     (job,) = [one for one in core.take() if isinstance(one, WriteCheckpoint)]

@@ -72,7 +72,7 @@ def test_a_replacement_continues_the_data_of_a_machine_that_only_the_checkpoint_
     core = restarted(fleet, fleet.core.state())
     refused = answer(core, join, 0.0)  # its predecessor may be about to return
     welcome = answer(core, replace(join, number=9), refused.retry_s)
-    assert core.run.slots[join.learner] < 3 and not core.run.warned
+    assert core.run.arrivals.slots[join.learner] < 3 and not core.run.notices.warned
     assert welcome.is_new_id
     assert welcome.generation > 1, "the tape has this id from its first machine"
 

@@ -66,11 +66,11 @@ def test_a_site_that_reports_a_crash_is_not_offered_for_revoking():
 def test_an_evicted_site_keeps_its_data_until_its_key_is_revoked(is_revoked):
     core = old_run()
     run = core.core.run
-    slot = run.slots["1"]
+    slot = run.arrivals.slots["1"]
     leave(core, "1")
     run.attendance.follow_keys({*PLANNED, "7"} - ({"1"} if is_revoked else set()), core.now)
     core.join("7")
-    assert run.slots.get("7" if is_revoked else "1") == slot
+    assert run.arrivals.slots.get("7" if is_revoked else "1") == slot
     assert core.sent("7", msg.Welcome) and said(core, "warning") == []
 
 

@@ -24,9 +24,10 @@ from dd_lightning.lab.launch.configuration.syncer_settings import (
     syncer_key,
     value_at,
 )
+from dd_lightning.lab.launch.jobs.syncers import SYNCER_CONFIG
 from dd_lightning.lab.launch.resuming.steering import is_among, is_steerable, of_site
 from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.lab.launch.starter import CONFIG, SYNCER_CONFIG
+from dd_lightning.lab.launch.starter import CONFIG
 from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records.tape import SUMMARY

@@ -17,9 +17,9 @@ from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.files import local_path, write_atomically
 from dd_lightning.lab.launch.jobs.syncers import SYNCER_CONFIG, make_folders
 from dd_lightning.lab.launch.starter import CONFIG
-from dd_lightning.lab.launch.view import setting_as_typed
 from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.masking import bare_url
+from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.syncer.folder import RunLock, read_started
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror_claims import is_superseded, lacking
