@@ -426,7 +426,7 @@ class LearnerHooks(Strategy):
         has_hooks = trainer_late.has_start_hooks(self._trainer)
         if self.group is not None:  # a script may give a callback to one rank only
             has_hooks = any(row[0] for row in self.group.all_gather([has_hooks]))
-        if not has_hooks or self._joined.welcome.as_first:
+        if not has_hooks:
             return
         if self._joined.show_global_weights() and self.options.start_weights == "auto":
             for text in trainer_late.start_hook_warnings(self._trainer):
@@ -454,7 +454,7 @@ class LearnerHooks(Strategy):
                 learner.data_report.steps = steps
                 if learner.is_late:  # it ends with the others
                     learner.max_steps = steps
-        is_new = not (learner.has_checkpoint or trainer.global_step or learner.welcome.as_first)
+        is_new = not (learner.has_checkpoint or trainer.global_step)
         if is_new and learner.is_late and not learner.is_done_at(learner.first_step):
             for remark in trainer_late.follow_epoch(trainer, plan, learner.first_step):
                 log_remark(remark)

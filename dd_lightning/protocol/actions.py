@@ -92,15 +92,6 @@ class RelayState:
 
 
 @dataclass(frozen=True, slots=True)
-class WarmUp:
-    """How a merge of 0.4.0 held back learners with thin links. Only its replay sets this."""
-
-    learners: tuple[str, ...] = ()
-    weight: float = 1.0  # multiplies the merge weights of these learners
-    gain: float = 1.0  # multiplies the merged update
-
-
-@dataclass(frozen=True, slots=True)
 class Merge:
     """Merge `contributions` (ordered by learner) into `fragment`, then call `core.merged(...)`.
 
@@ -119,7 +110,6 @@ class Merge:
     rule: str = ""  # what `algorithm.merge=auto` stands for in this merge
     downloads: DownloadPlan = field(default_factory=DownloadPlan)
     stretch: float = 1.0  # rounds are so many times rarer than planned, since all links are thin
-    warm_up: WarmUp = field(default_factory=WarmUp)
 
 
 @dataclass(frozen=True, slots=True)

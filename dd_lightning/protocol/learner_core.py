@@ -285,8 +285,6 @@ class LearnerCore:
 
     def attach(self, welcome: Welcome) -> None:
         """Admitted, perhaps again."""
-        if welcome.keeps_owed:
-            self._enter(welcome.epoch)
         self.pace = welcome.pace
         self.schedule.attach(welcome, self.step)
         for state, merged_upto in zip(self.fragments, welcome.merged_upto, strict=True):

@@ -541,12 +541,8 @@ class Welcome(Message):
     resumed_from: tuple[int, int, bool, str] | None = None  # unused since 0.9.0
     is_new_id: bool = False  # the run knows of no earlier join under this id
     reached: int = 0  # unused since 0.9.0
-    # Only in replays of releases before 0.5.0. Across a restart of the syncer, their learners kept
-    # the rounding error of a merge that they first heard of in this message.
-    keeps_owed: bool = False
-    # Only in replays of releases before 0.7.0, whose late learners began in epoch 0, and showed
-    # their own weights to the start hooks.
-    as_first: bool = False
+    keeps_owed: bool = False  # unused
+    as_first: bool = False  # unused
     has_merged: bool = False  # unused since 0.9.0
     resumes: bool = False  # it goes on from the weights of `Join.saved`, and loads none
     rolled_back_to: Contents | None = None  # the model right after the run's last rollback

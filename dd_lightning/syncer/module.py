@@ -250,7 +250,7 @@ class Merger:
             self._reanchor(weighty, parameters, held, optimizer)
         elif weighty:
             weighty, compared = fit_own_work(weighty, compared, job, self._algorithm)
-            merged = self._merged(weighty, compared, job.warm_up.gain, context)
+            merged = self._merged(weighty, compared, context)
             gradients, agreement, cosine, outer_norm = merged
             if self._algorithm.outer.get("momentum") == AUTO:
                 weights = [one.contribution.weight for one in weighty]
@@ -358,7 +358,6 @@ class Merger:
         self,
         candidates: list[Candidate],
         compared: Mapping[str, Tensor],
-        gain: float,
         context: MergeContext,
     ) -> MergedFragment:
         merged = merge_fragment(
@@ -373,8 +372,7 @@ class Merger:
         )
         held = [one.contribution for one in candidates]
         steps, weights = [one.header.steps for one in held], [one.weight for one in held]
-        if self._makes_up_for_slow:
-            gain *= length_gain(steps, weights)
+        gain = length_gain(steps, weights) if self._makes_up_for_slow else 1.0
         if gain != 1:
             longer = {name: Scaled(one, gain) for name, one in merged.gradients.items()}
             return merged._replace(gradients=longer, norm=gain * merged.norm)

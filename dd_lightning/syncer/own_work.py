@@ -89,8 +89,6 @@ def fit_own_work(
         factors[index] = factor
         tokens = max(1, header.tokens * steps // header.steps)
         weight = contribution_weight(tokens, steps, algorithm.sync_every, algorithm.weights)
-        if candidate.learner in job.warm_up.learners:
-            weight *= job.warm_up.weight
         age = max(1, job.version[1] - header.base[1])  # 1: it has trained on the newest version
         contribution = replace(
             candidate.contribution,

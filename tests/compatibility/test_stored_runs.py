@@ -144,6 +144,15 @@ def test_a_tape_is_equal_or_of_an_earlier_version(release, capsys):
     assert is_earlier or (code == 0 and said.out.startswith("equal")), said
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["e014ffb"], indirect=True)
+@pytest.mark.filterwarnings("ignore")  # those of the run
+def test_a_tape_whose_merges_followed_other_rules_is_refused(release, capsys):
+    assert any(one.get("warm_up") for one in events("study/0", "merge"))
+    assert main(["replay", "study/0"]) == 2
+    assert "of an earlier version, dd-lightning 0.4.0" in capsys.readouterr().err
+
+
 def settings_of_own():
     return read_checkpoint(newest_checkpoint(Path("own/syncer"))).state["config"]["algorithm"]
 
@@ -393,7 +402,7 @@ def test_a_study_is_reported_with_the_numbers_of_the_release(release, capsys):
     assert set(columns) <= set(next(csv.reader(table.read_text().splitlines())))
 
 
-@since_0_4
+@since_0_7
 @pytest.mark.filterwarnings("ignore")  # those of the run
 def test_a_tape_with_thin_links_is_replayed(release):
     if rounding() != release["rounding"]:
@@ -402,15 +411,12 @@ def test_a_tape_with_thin_links_is_replayed(release):
     assert main(["replay", "study/0"]) == 0
 
 
-@since_0_5
+@since_0_7
 @pytest.mark.filterwarnings("ignore")  # those of the run
 def test_a_tape_with_late_merges_is_replayed(release):
     if rounding() != release["rounding"]:
         pytest.skip("this torch or processor rounds otherwise than the one that wrote the tape")
-    if release is RELEASES["3d5656c"]:  # it mixed late merges in, which loses half a step's tokens
-        assert any(one["tokens"] % 32 for one in events("late", "lost"))
-    else:  # later releases rebase them, which loses nothing
-        assert len(events("late", "lost")) < len(events("late", "apply")) / 2
+    assert len(events("late", "lost")) < len(events("late", "apply")) / 2  # they are rebased
     assert main(["replay", "late"]) == 0
 
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from msgspec import structs
 
-from dd_lightning.protocol.actions import MAIN, CoarseCopy, DownloadPlan, WarmUp
+from dd_lightning.protocol.actions import MAIN, CoarseCopy, DownloadPlan
 from tests.syncer_jobs import config_of, contribution, job, module_of
 
 pytestmark = pytest.mark.unit
@@ -51,12 +51,6 @@ def test_an_upload_of_few_bits_weighs_less(bits, weight):
 
 def test_a_learner_that_has_drifted_cannot_decide_a_merge():
     assert 0 < move_of_merge((1.0, 4, 0, 30), (-100.0, 200, 1, 27)) < 1
-
-
-def test_the_warm_up_lowers_a_thin_links_weight_and_shortens_the_update():
-    uploads = (1.0, 4, 0, 30), (-1.0, 4, 4, 30), (1.0, 4, 4, 30)
-    move = move_of_merge(*uploads, warm_up=WarmUp(("1",), weight=0.25, gain=0.9))
-    assert move == pytest.approx(0.9 * 1.75 / 2.25)
 
 
 @pytest.mark.parametrize(

@@ -397,14 +397,13 @@ def test_what_rounding_left_out_is_dropped_with_the_theta_that_it_belongs_to(eve
     assert contributed(core, values, 2, (epoch, 2), epoch=epoch).owed is None
 
 
-@pytest.mark.parametrize("keeps_owed", [False, True])
-def test_it_is_dropped_too_if_only_the_restarted_syncer_tells_of_the_merge(keeps_owed):
+def test_it_is_dropped_too_if_only_the_restarted_syncer_tells_of_the_merge():
     core, values = make(deltas=True)
     contributed(core, values, 1, (1, 0))
-    core.attach(structs.replace(welcome(1, epoch=2), merged_upto=((1, 1),), keeps_owed=keeps_owed))
+    core.attach(structs.replace(welcome(1, epoch=2), merged_upto=((1, 1),)))
     core.on_fragment(*fragment(version=(2, 2), round_=(2, 1)))
     core.boundary(0.0)
-    assert (contributed(core, values, 2, (2, 2), epoch=2).owed is not None) == keeps_owed
+    assert contributed(core, values, 2, (2, 2), epoch=2).owed is None
 
 
 def test_deltas_are_not_sent_across_epochs():

@@ -81,6 +81,8 @@ def _earlier_release(tape: Path) -> str | None:
     for event in read_tape(tape):
         packages = event.get("versions")  # in some rows, those of the fragments
         release = packages.get("dd-lightning") if isinstance(packages, dict) else None
+        if event["event"] == "join":  # a learner's may have been older than the syncer's
+            release = event.get("release") or None
         if release not in (None, __version__, "source"):
             return release
     return None

@@ -25,7 +25,7 @@ from dd_lightning.lab.simulate.replay_script import (
     TapedContribution,
     TapedJoin,
 )
-from dd_lightning.protocol.actions import MAIN, ROUNDED, DownloadPlan, Merge, MergeResult, WarmUp
+from dd_lightning.protocol.actions import MAIN, ROUNDED, DownloadPlan, Merge, MergeResult
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.layout import Layout, build_layout
 from dd_lightning.protocol.messages import (
@@ -41,9 +41,6 @@ from dd_lightning.syncer.module import Merger, Theta
 from dd_lightning.theta import parameters_sha256
 from dd_lightning.transport.payload import PayloadCodec, encode_values
 from dd_lightning.transport.versions import Published
-
-KEPT_OWED = ("", "0.1.0", "0.2.0", "0.3.0", "0.4.0")  # the releases of `Welcome.keeps_owed`
-AS_FIRST = (*KEPT_OWED, "0.5.0", "0.6.0")  # those of `Welcome.as_first`
 
 
 class ReplaySyncer:
@@ -64,8 +61,6 @@ class ReplaySyncer:
         self._epoch = next(iter(script.lives.values())).joins[0].epoch
         self._layout: Layout | None = None  # once a learner has joined, as the codec
         self.codec: PayloadCodec
-        self._old_codec: PayloadCodec  # of the learners that were told an older `auto_version`
-        self._of_old_releases: set[str] = set()  # their incarnations
         self._initial: dict[str, Tensor] = {}  # what has come of version 0
         self._merger: Merger  # from version 0 on, as the optimizer
         self._optimizer: Any
@@ -93,8 +88,6 @@ class ReplaySyncer:
         if self.has_theta and self._epoch < join.epoch:
             return None
         row, incarnation = join.row, script.incarnation
-        if row.get("release", "") in (*AS_FIRST, "0.7.0", "0.8.0"):
-            self._of_old_releases.add(incarnation)
         return Welcome(
             frozen=layout.frozen,
             learner=script.learner,
@@ -124,8 +117,6 @@ class ReplaySyncer:
             peer_address="",
             donated=join is script.joins[0] and script.waits_for_state,
             resumes=row.get("resumes", False),
-            keeps_owed=row.get("release", "") in KEPT_OWED,
-            as_first=row.get("release", "") in AS_FIRST,
         )
 
     def fragment(
@@ -188,8 +179,7 @@ class ReplaySyncer:
 
     def receive(self, script: LifeScript, contribution: Contribution) -> Contribution:
         """A contribution after its way to the syncer, with the weight that it has here."""
-        codec = self._old_codec if script.incarnation in self._of_old_releases else self.codec
-        encoded = codec.encode(contribution)
+        encoded = self.codec.encode(contribution)
         rule = self._algorithm
         header = contribution.header
         return Contribution(
@@ -214,7 +204,6 @@ class ReplaySyncer:
                 rule=rule,
                 downloads=plan,
                 stretch=step.row.get("stretch", 1.0),
-                warm_up=convert(step.row.get("warm_up", {}), WarmUp),
             )
             result = self._merger.merge(job, self._optimizer).result
         for one in taken:
@@ -264,7 +253,6 @@ class ReplaySyncer:
         self._layout = layout
         given = layout.tensors, layout.fragments, self._algorithm.codec
         self.codec = PayloadCodec(*given, keeps_length=self._algorithm.keeps_length)
-        self._old_codec = PayloadCodec(*given)
         return layout
 
     def _set_theta(
