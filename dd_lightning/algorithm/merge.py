@@ -34,7 +34,6 @@ from dd_lightning.algorithm.sums import (
     products,
 )
 from dd_lightning.algorithm.whitening import TILE, whiten
-from dd_lightning.algorithm.whitening_by_solve import whiten_by_solve
 
 LEAST_SINGULAR = 1e-5  # of the largest singular value: smaller ones are rounding errors
 CANCELS = 0.1  # agreement below which products in float32 are not exact enough
@@ -385,9 +384,7 @@ class Whitened(RadialDirectionalRows):
 
     def whiten(self, stacks: Mapping[str, Tensor], threads: int) -> None:
         """Whiten a fragment's updates in place; each has the shape [matrices, rows, columns]."""
-        whiten_by_solve(
-            [matrix for stack in stacks.values() for matrix in stack], self.tile, threads
-        )
+        whiten([matrix for stack in stacks.values() for matrix in stack], self.tile, threads)
 
 
 @dataclass(frozen=True, slots=True)
