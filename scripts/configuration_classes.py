@@ -36,7 +36,6 @@ NOT_FOR_USERS = {
     *("algorithm", "timeouts"),  # groups, with sections of their own
     *("data_slot", "num_data_slots", "proxied", "undecided", "scale", "connections"),  # we set
     *("free_cores", "stands_for", "share"),  # we set
-    "max_message_mib",  # deprecated
 }
 IN_EFFECT = {"network.links.PAIR.tcp": "bbr"}  # the class keeps the default of stored profiles
 UNUSED = {  # what a shared class takes, and this task does not use or sets itself

@@ -361,7 +361,6 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     shard: str | None = None  # "1/3": of three syncers the second; None: there is one
     other_shards: tuple[str, ...] = ()  # their addresses, for the first syncer and for learners
     undecided: tuple[str, ...] = ()  # `auto` in `algorithm`: chosen when the first learner joins
-    max_message_mib: int | None = None  # deprecated, without effect: any size travels
     planned: tuple[str, ...] = ()  # names of the planned learners, to say who is missing
     stands_for: int | None = None  # simulated runs: parameters of the large model that is charged
     # GB of the run's smallest GPU, which algorithm.fragments=auto suits; None: the first learner's

@@ -219,7 +219,6 @@ class Join(Message):
     number: Count
     protocol: int = PROTOCOL_VERSION
     run_id: str = ""
-    first_run: OptionalName = ""  # unused since 0.9.0
     generation: Count = 0  # the last one this process held, 0: none
     continues: bool = False
     takeover: bool = False
@@ -259,7 +258,6 @@ class Join(Message):
     state_epoch: Count = 0  # in which its checkpoint was written
     can_compare: bool = False  # it answers `Welcome.compare`
     rollbacks: Count | None = None  # as in its last welcome
-    first_has_merged: bool = False  # unused since 0.9.0
     gpu_memory_gb: float | None = None  # of its GPU; `algorithm.fragments=auto` asks
     batch_size: Count = 0  # samples in a micro-batch of all its ranks together; 0: unknown
     # Of `versions`, as each `Fragment` said. Without versions: of the saved weights that this
@@ -538,12 +536,7 @@ class Welcome(Message):
     pace: int = 1  # as in `Pull`, until one comes
     rollbacks: int | None = None  # that the run has had; None: the syncer has lost its records
     compare: bool = False  # its first download waits for `Progress.digests`
-    resumed_from: tuple[int, int, bool, str] | None = None  # unused since 0.9.0
     is_new_id: bool = False  # the run knows of no earlier join under this id
-    reached: int = 0  # unused since 0.9.0
-    keeps_owed: bool = False  # unused
-    as_first: bool = False  # unused
-    has_merged: bool = False  # unused since 0.9.0
     resumes: bool = False  # it goes on from the weights of `Join.saved`, and loads none
     rolled_back_to: Contents | None = None  # the model right after the run's last rollback
 

@@ -7,7 +7,12 @@ from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 from typing import Any
 
-FORMAT = 3
+FORMAT = 4
+# The fields that messages had up to format 3, and which today's refuse.
+FORMER_FIELDS = {
+    "join": ("first_run", "first_has_merged"),
+    "welcome": ("resumed_from", "reached", "has_merged", "keeps_owed", "as_first"),
+}
 
 
 def migrate_unsent(saved: Mapping[str, Any]) -> dict[str, Any]:
@@ -18,15 +23,16 @@ def migrate_unsent(saved: Mapping[str, Any]) -> dict[str, Any]:
     # Format 1 did not say which tokens the weights contain. Those fields may still be absent.
     if saved["format"] < 3:
         parts = [_as_one(parts)]
-    parts = [{**part, **_todays_messages(part)} for part in parts]
+    if saved["format"] < 4:
+        parts = [{**part, **_todays_messages(part)} for part in parts]
     return {**saved, "format": FORMAT, "parts": parts}
 
 
 def _todays_messages(part: Mapping[str, Any]) -> dict[str, str]:
-    """Return the join and the welcome of a record, each as JSON."""
+    """Return the join and the welcome of a record before format 4, each as JSON."""
     messages = {}
-    for kind in ("join", "welcome"):
-        fields = json.loads(part[kind])
+    for kind, former in FORMER_FIELDS.items():
+        fields = {key: value for key, value in json.loads(part[kind]).items() if key not in former}
         algorithm = fields.get("config", {}).get("algorithm", {})
         # A syncer of 0.9.0 told older learners version 2, and hid the true one here.
         if "auto_version" in algorithm.get("outer", {}):

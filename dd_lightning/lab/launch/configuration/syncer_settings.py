@@ -37,7 +37,6 @@ REFUSED = {  # fields that the group does not take, and what to do instead
     "undecided": "It follows from the settings of algorithm that are auto.",
     "free_cores": "Give merge_threads or reserved_cores.",
     "stands_for": "Give simulate.parameters.",
-    "max_message_mib": "Leave it out: messages of any size travel.",
 }
 OPEN = tuple(name for name in SyncerConfig.__struct_fields__ if name not in REFUSED)
 
