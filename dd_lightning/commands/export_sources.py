@@ -75,7 +75,8 @@ def _place_in_run(content: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def _why_stale(place: Mapping[str, Any], run: Mapping[str, Any]) -> str:
     """Say how a learner's checkpoint is behind the model; "" within one merge of each fragment."""
-    step, model_step = place["step"] + place.get("start_step", 0), step_of(run["core"])
+    step = place["step"] + place.get("start_step", 0)
+    model_step = step_of(run["core"])
     if model_step - step <= run["config"]["algorithm"]["sync_every"]:
         return ""
     return f"is of step {step}, while the model is of step {model_step}; see --step"

@@ -59,8 +59,7 @@ def use_our_yaml_reader() -> None:
 class PrivateFolder(Callback):
     """Makes the folder of a run or a sweep before Hydra does, which would leave it open to all."""
 
-    def __init__(self) -> None:
-        self._writing = ExitStack()
+    _writing = ExitStack()  # of the class, since a sweep's launcher pickles the callbacks
 
     def on_run_start(self, config: DictConfig, **_: Any) -> None:
         self._enter(config, "run")
