@@ -31,7 +31,7 @@ LAST_DOWNLOAD_S = 60.0
 
 
 class MemoryChannel:
-    """What `transport.LearnerChannel` is for the comm thread."""
+    """What `LearnerChannel` is for the comm thread."""
 
     def __init__(self, syncer, session):
         self.syncer, self.session = syncer, session

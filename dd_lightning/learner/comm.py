@@ -97,7 +97,7 @@ GIVE_ALL = (
 
 
 class Channel(Protocol):
-    """What is needed of `transport.LearnerChannel`."""
+    """What is needed of `LearnerChannel`."""
 
     def poll(self, timeout_s: float) -> list[Any]: ...
     def send(self, message: Message, payload: Any = None) -> bool: ...

@@ -45,7 +45,7 @@ PING_BYTES, PONG_BYTES = 9, 7  # ZeroMQ's commands, framing included
 # Both measured, over the proxy with a round trip of 0.4 s:
 ASK_ROUND_TRIPS = 13  # torch's TCPStore client connects, greets, waits for five keys, gets each
 CHANNEL_ROUND_TRIPS = 3  # TCP's, and ZeroMQ's greeting and READY
-# `transport.lookup` needs fewer than are charged. Its timeout is scaled, so that a learner can join
+# `rendezvous.lookup` needs fewer than are charged. Its timeout is scaled, so that a learner can join
 # over every link over which a real one can.
 LOOKUP_ROUND_TRIPS = 3
 BOUNDLESS = 2**62  # bytes: senders ask `is_free` instead
@@ -637,7 +637,7 @@ class VirtualSyncerChannel:
         self._events.append(event)
         self.wake()
 
-    # Called by the server, as `transport.SyncerChannel` is.
+    # Called by the server, as `SyncerChannel` is.
 
     def poll(self, timeout_s: float) -> list[Any]:
         """What has come, after at most so long in virtual time."""

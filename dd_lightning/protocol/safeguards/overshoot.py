@@ -33,7 +33,7 @@ class Overshoot:
         self._recent: deque[tuple[float, float]] = deque()
 
     def merged(self, cosine: float, length: float) -> None:
-        """Count one merge; the arguments are what `algorithm.measure_step` returns."""
+        """Count one merge; the arguments are what `outer.measure_step` returns."""
         run = self.run
         recent = self._recent
         outer = run.config.algorithm.outer
