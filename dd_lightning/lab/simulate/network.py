@@ -45,7 +45,7 @@ PING_BYTES, PONG_BYTES = 9, 7  # ZeroMQ's commands, framing included
 # Both measured, over the proxy with a round trip of 0.4 s:
 ASK_ROUND_TRIPS = 13  # torch's TCPStore client connects, greets, waits for five keys, gets each
 CHANNEL_ROUND_TRIPS = 3  # TCP's, and ZeroMQ's greeting and READY
-# `rendezvous.lookup` needs fewer than are charged. Its timeout is scaled, so that a learner can join
+# `lookup` needs fewer than are charged. Its timeout is scaled, so that a learner can join
 # over every link over which a real one can.
 LOOKUP_ROUND_TRIPS = 3
 BOUNDLESS = 2**62  # bytes: senders ask `is_free` instead
