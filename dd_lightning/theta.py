@@ -28,7 +28,8 @@ from dd_lightning.transport.extra import as_real
 STATE_KEY = "decoupled_diloco_syncer"  # in a checkpoint: what a restart needs
 # Of that state. 1 had no number, no output heads and no tensors outside the layout; 2 no progress.
 # From 9 on, the first of several syncers has the whole run's state, and names the others' parts.
-FORMAT = 9
+# From 10 on, the record of a module's extra state can hold its values.
+FORMAT = 10
 PARTS = "parts"  # in the first syncer's `syncer/`: the further syncers' parts of its checkpoints
 PART_NAME = r"\d+-\d+-[0-9a-f]+\.\d+\.ckpt"
 PARAMETERS = ("parameter", "embedding", "head")  # kinds of `TensorInfo`

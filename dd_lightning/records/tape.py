@@ -37,7 +37,7 @@ PAGE = "report.html"
 FIGURES = "figures"  # a folder
 LATER_SYNCER = re.compile(r"shard-[1-9]\d*-of-\d+")  # its folder has a tape, but is no run
 
-SCHEMA = 7  # version of the tape's format; a newer one is refused
+SCHEMA = 8  # version of the tape's format; a newer one is refused
 MOST_WAITING_BYTES = 16 << 20  # of events in memory while the disk is full: hours of a run
 PART_BYTES = 16 << 20  # of rows in a compressed part
 RECENT_BYTES = 4 << 20  # of the newest rows, which are never compressed
