@@ -147,9 +147,9 @@ def test_plain_tensors_need_no_module(run, tmp_path):
 
 def test_a_checkpoint_of_a_newer_format_is_refused(run):
     found = torch.load(run, weights_only=True)
-    found[STATE_KEY]["format"] = 10
+    found[STATE_KEY]["format"] = 11
     torch.save(found, run)
-    with pytest.raises(ValueError, match="checkpoint format 10; this version reads up to 9"):
+    with pytest.raises(ValueError, match="checkpoint format 11; this version reads up to 10"):
         load_parameters(run)
 
 

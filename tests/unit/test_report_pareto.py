@@ -47,7 +47,7 @@ def folders(tmp_path):
                 tape.writelines(
                     json.dumps(FAULT | {"fired": 5.0}) + "\n" for _ in range(int(lr * 10))
                 )
-            (folder / "report.html").write_text("younger than the tape: not drawn again")
+            (folder / "report.html").write_text("by dd_lightning, and younger than the tape")
             folders.append(folder)
     return folders
 

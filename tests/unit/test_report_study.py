@@ -77,7 +77,7 @@ def write_run(folder, rule: str, learners: int, seed: int, study: dict | None = 
     tape.events[0]["seed"] = seed
     (folder / "tape.jsonl").write_text("".join(json.dumps(row) + "\n" for row in tape.events))
     write_summary(folder, summarize(tape.events))
-    (folder / "report.html").write_text("as the launcher left it")  # so it is not drawn again
+    (folder / "report.html").write_text("by dd_lightning")  # so it is not drawn again
 
 
 @pytest.fixture

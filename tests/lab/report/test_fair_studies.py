@@ -43,7 +43,7 @@ def add_run(sweep, given="", seed=1, loss=2.0, status="finished", late_s=0, vers
     (folder / "job.json").write_text(json.dumps({"overrides": [*given.split(), f"seed={seed}"]}))
     (folder / "tape.jsonl").write_text("".join(json.dumps(row) + "\n" for row in tape.events))
     write_summary(folder, summarize(tape.events))
-    (folder / "report.html").touch()
+    (folder / "report.html").write_text("by dd_lightning")
 
 
 def read(sweep, **plan):
