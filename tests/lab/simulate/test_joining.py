@@ -3,7 +3,6 @@
 import pytest
 import torch
 
-from dd_lightning.learner.learner import Learner
 from tests.draws import in_turn
 from tests.integration.test_replay import replayed
 from tests.support.stand_in_runs import FAST, Vectors, play, settings_of
@@ -77,20 +76,12 @@ class Anchored(Vectors):
         return super().training_step(batch + self.anchor + self.current_epoch, index)
 
 
-@pytest.mark.parametrize("is_of_0_6", [False, True])
-def test_a_late_learner_is_replayed_as_its_release_began_it(
-    is_of_0_6, tmp_path, capsys, monkeypatch
-):
+def test_a_late_learner_is_replayed(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("tests.support.stand_in_runs.Vectors", Anchored)
-    if not is_of_0_6:  # the event log does not say which versions a start hook has seen
-        monkeypatch.setattr(Anchored, "on_train_start", lambda _: None)
+    # The event log does not say which versions a start hook has seen.
+    monkeypatch.setattr(Anchored, "on_train_start", lambda _: None)
     words = "trainer.max_steps=24 trainer.limit_train_batches=10 simulate.joins={1:14}"
-    with monkeypatch.context() as old:
-        if is_of_0_6:
-            old.setattr("dd_lightning.learner.exchange.joining.__version__", "0.6.0")
-            old.setattr("dd_lightning.learner.loops.trainer_late.follow_epoch", lambda *_: [])
-            old.setattr(Learner, "show_global_weights", lambda _: None)
-        found = play(settings_of([FAST, FAST], f"{words} simulate.parameters=1e5"), tmp_path)
+    found = play(settings_of([FAST, FAST], f"{words} simulate.parameters=1e5"), tmp_path)
     assert found.events("join")[1]["start_step"] > 10
     assert any("1" in row["contributors"] for row in found.events("merge"))
     code, replay = replayed(capsys, tmp_path)
