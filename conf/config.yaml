@@ -71,5 +71,5 @@ hydra:
   run: {dir: "outputs/${now:%Y-%m-%d}/${now:%H-%M-%S}"}
   sweep: {dir: "multirun/${now:%Y-%m-%d}/${now:%H-%M-%S}", subdir: "${job_folder:${hydra.job.num}}"}
   callbacks:
-    private: {_target_: dd_lightning.lab.hydra_files.PrivateFolder}
-    go_on: {_target_: dd_lightning.lab.launch.sweep.SaysHowToGoOn}
+    private: {_target_: dd_lightning.experiment.settings.hydra_files.PrivateFolder}
+    go_on: {_target_: dd_lightning.launch.sweep.SaysHowToGoOn}

@@ -19,14 +19,17 @@ COMMANDS = {
         "Check the installation, the GPUs or the connection to a syncer.",
     ),
     "launch": (
-        "dd_lightning.lab.commands.launch",
+        "dd_lightning.launch.commands.launch",
         "Train a task from a Hydra config, or sweep its settings.",
     ),
-    "run": ("dd_lightning.lab.commands.run", "Train with your own script."),
-    "join": ("dd_lightning.lab.commands.join", "Start a site's learner from its site file."),
-    "add-site": ("dd_lightning.lab.commands.add_site", "Add a site to a run."),
+    "run": ("dd_lightning.launch.commands.run", "Train with your own script."),
+    "join": ("dd_lightning.launch.commands.join", "Start a site's learner from its site file."),
+    "add-site": ("dd_lightning.launch.commands.add_site", "Add a site to a run."),
     "syncer": ("dd_lightning.syncer.command", "Start a syncer, to which learners connect."),
-    "learner": ("dd_lightning.lab.launch.learner", "Start one more learner of a launched task."),
+    "learner": (
+        "dd_lightning.experiment.training.learner",
+        "Start one more learner of a launched task.",
+    ),
     "prepare": ("dd_lightning.lab.commands.prepare", "Prepare the data of a small built-in task."),
     "status": ("dd_lightning.commands.status", "Show a run's progress, learners and problems."),
     "checkpoint": (
@@ -64,7 +67,7 @@ GROUPS = {
 # These commands' modules import torch, so their help comes from a module with `make_parser`.
 FLAGS = {
     "syncer": "dd_lightning.syncer.flags",
-    "learner": "dd_lightning.lab.launch.jobs.learner_flags",
+    "learner": "dd_lightning.experiment.training.learner_flags",
     "estimate": "dd_lightning.lab.commands.estimate_flags",
     "export": "dd_lightning.commands.export_flags",
 }

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 SYNCER = "protocol.config.SyncerConfig"
 OF_FILES = {  # by file of conf/ and prefix: the classes that no `_target_` names
     "config": {"study.": "lab.report.measures.StudyPlan"},
-    "learner/single": {"learner.": "lab.launch.settings.Learner"},
+    "learner/single": {"learner.": "experiment.settings.tree.Learner"},
     "algorithm/auto": {"algorithm.": "protocol.config.AlgorithmConfig"},
     "timeouts/default": {"timeouts.": "protocol.config.Timeouts"},
     "network/none": {"network.links.PAIR.": "lab.network.profiles.Link"},

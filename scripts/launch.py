@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dd_lightning.lab.commands.launch import main
+from dd_lightning.launch.commands.launch import main
 
 if __name__ == "__main__":
     main()

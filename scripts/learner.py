@@ -5,7 +5,7 @@ DD_SYNCER=tcp://HOST:PORT python scripts/learner.py RUN/config.yaml --learner 0
 
 from __future__ import annotations
 
-from dd_lightning.lab.launch.learner import main
+from dd_lightning.experiment.training.learner import main
 
 if __name__ == "__main__":
     main()

@@ -18,7 +18,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from dd_lightning import crash_points
-from dd_lightning.lab.launch.callbacks import StepFloor
+from dd_lightning.experiment.training.callbacks import StepFloor
 from dd_lightning.learner.checkpoints import newest_whole
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.syncer import command

@@ -36,7 +36,7 @@ def _launcher():
 
 def _serve(pipe):
     from dd_lightning import cli
-    from dd_lightning.lab.commands import launch as command
+    from dd_lightning.launch.commands import launch as command
 
     close_fork_server = command.close_fork_server
     command.close_fork_server = lambda: None

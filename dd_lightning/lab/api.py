@@ -22,23 +22,23 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, open_dict, read_write
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.command_line import check_run_folder
+from dd_lightning.experiment.settings.hydra_files import check_hydra_records, use_our_yaml_reader
+from dd_lightning.experiment.settings.refusals import one_line
 from dd_lightning.files import write_atomically
 from dd_lightning.host.users import writing_privately
-from dd_lightning.lab.commands.launch import (
+from dd_lightning.lab.commands.shared_flags import as_settings, quoted
+from dd_lightning.lab.report.stored_settings import flatten, given_values, name_of
+from dd_lightning.lab.report.tables import Results, load_results
+from dd_lightning.launch.commands.launch import (
     DRAWS_SIMULATION,
     RunFailed,
     allow_engine_options,
     run_experiment,
 )
-from dd_lightning.lab.commands.shared_flags import as_settings, quoted
-from dd_lightning.lab.hydra_files import check_hydra_records, use_our_yaml_reader
-from dd_lightning.lab.launch.configuration.command_line import check_run_folder
-from dd_lightning.lab.launch.configuration.refusals import one_line
-from dd_lightning.lab.launch.resuming.own_code import MAIN, reread_code, targets_in
-from dd_lightning.lab.launch.starter import close_fork_server
-from dd_lightning.lab.launch.sweep import CURVE_POINTS, holds_run, read_status
-from dd_lightning.lab.report.stored_settings import flatten, given_values, name_of
-from dd_lightning.lab.report.tables import Results, load_results
+from dd_lightning.launch.jobs.starter import close_fork_server
+from dd_lightning.launch.resuming.own_code import MAIN, reread_code, targets_in
+from dd_lightning.launch.sweep import CURVE_POINTS, holds_run, read_status
 from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.masking import mask
 

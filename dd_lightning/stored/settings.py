@@ -12,8 +12,6 @@ TARGET = "_target_"
 # Up to 0.9.0 the packages exported these classes. Each stands with the module that defines it.
 FORMER_EXPORTS = {
     "dd_lightning.algorithm.BFloat16Codec": "codecs",
-    "dd_lightning.lab.launch.StepFloor": "callbacks",
-    "dd_lightning.lab.launch.StepLog": "callbacks",
     "dd_lightning.learner.DecoupledDiLoCoMonitor": "monitor",
     "dd_lightning.tasks.data.ShardDataModule": "datamodule",
     "dd_lightning.tasks.models.PretrainingModule": "base",
@@ -23,6 +21,12 @@ FORMER_EXPORTS = {
     "dd_lightning.tasks.text.OptimizerConfig": "module",
     "dd_lightning.tasks.vision.ResNetConfig": "settings",
     "dd_lightning.tasks.vision.ViTConfig": "settings",
+}
+# Up to 0.9.0 these classes were in the lab, whose package `launch` also exported them.
+FORMER_PLACES = {
+    f"dd_lightning.lab.launch.{module}{name}": f"dd_lightning.experiment.training.callbacks.{name}"
+    for module in ("", "callbacks.")
+    for name in ("StepFloor", "StepLog")
 }
 # 0.1.0 had a class for each built-in fragmenter, which today has a name. They took no arguments.
 FORMER_FRAGMENTERS = {
@@ -50,6 +54,8 @@ def with_todays_classes(value: Any) -> Any:
     if path in FORMER_FRAGMENTERS and len(value) == 1:
         return FORMER_FRAGMENTERS[path]
     settings = {key: with_todays_classes(item) for key, item in value.items()}
+    if path in FORMER_PLACES:
+        settings[TARGET] = FORMER_PLACES[path]
     if path in FORMER_EXPORTS:
         package, _, name = path.rpartition(".")
         settings[TARGET] = f"{package}.{FORMER_EXPORTS[path]}.{name}"

@@ -38,10 +38,10 @@ from bench_overhead import (
 )
 from msgspec.structs import replace
 
-from dd_lightning.lab.launch.processes import Child, Interrupt, end_all, scrubbed_environment
-from dd_lightning.lab.launch.settings import check_settings
-from dd_lightning.lab.launch.starter import ProcessStarter, write_configs
-from dd_lightning.lab.launch.task import build_data
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.experiment.training.task import build_data
+from dd_lightning.host.processes import Child, Interrupt, end_all, scrubbed_environment
+from dd_lightning.launch.jobs.starter import ProcessStarter, write_configs
 from dd_lightning.learner.inner_state import InnerState
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.learner.values import ModelValues

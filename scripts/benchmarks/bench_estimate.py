@@ -46,7 +46,7 @@ FAR = 1  # the learner in Ireland
 TOLERANCE = 0.15
 LIMIT_S = 1800
 POLL_S = 0.05
-ROLES = {"syncer": "dd_lightning.cli syncer", "learner": "dd_lightning.lab.launch.learner"}
+ROLES = {"syncer": "dd_lightning.cli syncer", "learner": "dd_lightning.experiment.training.learner"}
 
 
 @dataclass(slots=True)

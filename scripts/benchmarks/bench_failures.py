@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.lab.launch.simulated import read_steps
+from dd_lightning.experiment.settings.simulated import read_steps
 from dd_lightning.records import read_tape
 from dd_lightning.records.lives import Lives, times
 from dd_lightning.records.tape import SUMMARY, TAPE

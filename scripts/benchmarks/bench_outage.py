@@ -70,7 +70,7 @@ def main() -> int:
     options = parser.parse_intermixed_args()
     with tempfile.TemporaryDirectory() as scratch:
         run = arguments_of(options.seconds, options.overrides, Path(scratch) / "run")
-        command = [sys.executable, "-m", "dd_lightning.lab.commands.launch", *run]
+        command = [sys.executable, "-m", "dd_lightning.launch.commands.launch", *run]
         subprocess.run(command, check=True, stdout=sys.stderr)
         rows = figures(Path(scratch) / "run")
     for row in [] if options.json else rows:

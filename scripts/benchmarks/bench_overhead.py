@@ -40,10 +40,10 @@ from omegaconf import OmegaConf
 from overhead_loops import LOOPS, LanguageModel, add_frozen
 from turns import Turn, in_turns
 
-from dd_lightning.lab.launch.processes import Child, Interrupt, end_all
-from dd_lightning.lab.launch.settings import Settings, check_settings, parse_listen
-from dd_lightning.lab.launch.starter import ProcessStarter, proxy_host, write_configs
-from dd_lightning.lab.launch.task import build_data, build_module
+from dd_lightning.experiment.settings.tree import Settings, check_settings, parse_listen
+from dd_lightning.experiment.training.task import build_data, build_module
+from dd_lightning.host.processes import Child, Interrupt, end_all
+from dd_lightning.launch.jobs.starter import ProcessStarter, proxy_host, write_configs
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.records import read_tape
 from dd_lightning.records.summary import BYTES_PER_PARAMETER

@@ -36,7 +36,7 @@ from dd_lightning.algorithm.checks import MERGE_RULES, resolve
 from dd_lightning.algorithm.fragments import canonical_name, join_rows, split_name
 from dd_lightning.algorithm.merge import merge_fragment
 from dd_lightning.algorithm.sums import computed
-from dd_lightning.lab.launch.task import build_data, build_module
+from dd_lightning.experiment.training.task import build_data, build_module
 from dd_lightning.lab.report.study import Group, read_study
 from dd_lightning.lab.report.style import GREY, LINES, house_style, new_figure, save_figure
 from dd_lightning.records import read_tape

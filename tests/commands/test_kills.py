@@ -12,7 +12,7 @@ import signal
 import pytest
 import yaml
 
-from dd_lightning.lab.launch.run_files import MARK, written_files
+from dd_lightning.experiment.run_files import MARK, written_files
 from dd_lightning.syncer.parts import common_files
 from dd_lightning.theta import load_parameters, parameters_sha256
 from dd_lightning.transport.keys import read_allowed

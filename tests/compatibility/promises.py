@@ -23,8 +23,8 @@ from omegaconf import OmegaConf
 
 import dd_lightning
 from dd_lightning.cli import main
+from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.lab.api import compose
-from dd_lightning.lab.launch.settings import check_settings
 from dd_lightning.records.tape import FIELDS
 from tests.compatibility import manual
 

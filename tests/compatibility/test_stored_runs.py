@@ -18,7 +18,7 @@ import yaml
 from hydra.utils import instantiate
 
 from dd_lightning.cli import main
-from dd_lightning.lab.sites.site_file import SiteFile
+from dd_lightning.launch.sites.site_file import SiteFile
 from dd_lightning.records import read_tape
 from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.syncer.history import read_history

@@ -12,7 +12,7 @@ import threading
 import pytest
 import torch
 
-from dd_lightning.lab.launch.callbacks import StepFloor
+from dd_lightning.experiment.training.callbacks import StepFloor
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
 from tests.conformance import group_runs

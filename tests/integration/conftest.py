@@ -43,8 +43,8 @@ def prepared_text(tmp_path_factory):
 @pytest.fixture(scope="module")
 def simulate(tmp_path_factory, prepared_text):
     """Plays a short run with overrides; gives its folder and its summary."""
-    from dd_lightning.lab.launch.settings import check_settings
-    from dd_lightning.lab.launch.task import check_task
+    from dd_lightning.experiment.settings.tree import check_settings
+    from dd_lightning.experiment.training.task import check_task
     from dd_lightning.lab.simulate.run import SimulatedRun
     from tests.simulated_runs import Silent
 

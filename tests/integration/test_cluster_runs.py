@@ -24,7 +24,7 @@ from tests.support.ray_cluster import ray_environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 WAIT_S, RUN_S = 240.0, 600.0
-LEARNER = "dd_lightning.lab.launch.learner"
+LEARNER = "dd_lightning.experiment.training.learner"
 PROGRAM = """
 import os, sys
 import lightning.pytorch as pl

@@ -15,8 +15,8 @@ from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
 import dd_lightning.conf as conf
-from dd_lightning.lab.launch.learner import train
-from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.experiment.training.learner import train
 from dd_lightning.records import read_tape
 from tests.named_pictures import write_named
 from tests.simulated_runs import QUICK, TINY, simulate

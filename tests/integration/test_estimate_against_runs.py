@@ -9,8 +9,8 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch.settings import check_settings
-from dd_lightning.lab.launch.task import build_module, check_task
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.experiment.training.task import build_module, check_task
 from dd_lightning.lab.simulate.estimate import estimate_run
 from dd_lightning.lab.simulate.run import SimulatedRun
 from tests.simulated_runs import Silent

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from dd_lightning.cli import main as dd_lightning
+from dd_lightning.experiment.training.task import check_task
 from dd_lightning.lab.commands.evaluate import main as evaluate_main
-from dd_lightning.lab.launch.task import check_task
 from dd_lightning.lab.simulate.data_parallel import DataParallelRun
 from dd_lightning.syncer.folder import newest_checkpoint
 from tests.simulated_runs import TINY, Silent, settings_of, simulate

@@ -9,7 +9,7 @@ from compare_baselines import train_alone
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch.task import build_data
+from dd_lightning.experiment.training.task import build_data
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 

@@ -12,9 +12,9 @@ import pytest
 import torch
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
-from dd_lightning.lab.launch.callbacks import StepLog
-from dd_lightning.lab.launch.learner import Checkpoints, DataSlot, number_of, wanted_slot
-from dd_lightning.lab.launch.simulated import read_steps
+from dd_lightning.experiment.settings.simulated import read_steps
+from dd_lightning.experiment.training.callbacks import StepLog
+from dd_lightning.experiment.training.learner import Checkpoints, DataSlot, number_of, wanted_slot
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
 from tests.trainers import QUIET, WAIT_S, Regression, loader, run_threads

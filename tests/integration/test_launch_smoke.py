@@ -115,7 +115,7 @@ def test_export_and_report_read_the_run_folder(smoke, tmp_path):
 @pytest.mark.patient
 def test_the_exported_model_evaluates_to_the_loss_of_the_summary(smoke, tmp_path):
     from dd_lightning.cli import main
-    from dd_lightning.lab.launch.task import build_data
+    from dd_lightning.experiment.training.task import build_data
     from dd_lightning.syncer.folder import newest_checkpoint
     from dd_lightning.tasks.text import GPTModule
 

@@ -17,9 +17,9 @@ from hydra.core.global_hydra import GlobalHydra
 from omegaconf import OmegaConf
 
 from dd_lightning.cli import COMMANDS, main
-from dd_lightning.lab.commands.launch import allow_engine_options
-from dd_lightning.lab.launch.configuration.site_settings import with_sites
-from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.experiment.settings.site_settings import with_sites
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.launch.commands.launch import allow_engine_options
 from dd_lightning.syncer.settings import parse
 from tests.pages import PAGES, README, ROOT, commands, fenced
 

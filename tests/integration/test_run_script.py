@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from dd_lightning.lab.launch.simulated import read_steps
+from dd_lightning.experiment.settings.simulated import read_steps
 from tests.together import START_TOGETHER
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]

@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from dd_lightning.lab.launch.learner import train
+from dd_lightning.experiment.training.learner import train
 from dd_lightning.records import read_tape
 from dd_lightning.theta import parameters_sha256
 from tests.trainers import WAIT_S, run_threads

@@ -8,8 +8,8 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch.settings import check_settings
-from dd_lightning.lab.launch.task import check_task
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.experiment.training.task import check_task
 from dd_lightning.lab.simulate.run import SimulatedRun
 from tests.integration.test_estimate_against_runs import TINY, Silent
 

@@ -10,9 +10,9 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses
-from dd_lightning.lab.launch.settings import Settings, check_settings
-from dd_lightning.lab.launch.slurm import Slurm
+from dd_lightning.experiment.settings.tree import Settings, check_settings
+from dd_lightning.launch.clusters.engine import NoAnswer, RunProcesses
+from dd_lightning.launch.clusters.slurm import Slurm
 from tests.slurm_cluster import PREEMPTING, SlurmCluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]

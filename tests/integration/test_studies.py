@@ -17,8 +17,8 @@ from omegaconf import DictConfig, OmegaConf
 
 import dd_lightning.conf as conf
 from dd_lightning.cli import main
-from dd_lightning.lab.launch.settings import check_settings
-from dd_lightning.lab.launch.task import check_task
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.experiment.training.task import check_task
 from dd_lightning.lab.simulate.run import SimulatedRun
 from dd_lightning.tasks.text import prepare
 from dd_lightning.tasks.text.corpus import Document

@@ -22,8 +22,8 @@ import yaml
 from hydra.core.global_hydra import GlobalHydra
 
 from dd_lightning.cli import main as cli
-from dd_lightning.lab.commands import launch as app
-from dd_lightning.lab.launch.sweep import leftovers
+from dd_lightning.launch.commands import launch as app
+from dd_lightning.launch.sweep import leftovers
 from tests.simulated_runs import QUICK
 from tests.sweeps import finished, stamps, summaries
 
@@ -56,8 +56,8 @@ WORKERS = """
 import os, sys, time
 from pathlib import Path
 from joblib import Parallel, delayed
-from dd_lightning.lab.launch.processes import Interrupt
-from dd_lightning.lab.launch import sweep
+from dd_lightning.host.processes import Interrupt
+from dd_lightning.launch import sweep
 
 def job(folder, number):
     with sweep.ends_with_sweep(), Interrupt() as interrupt:

@@ -7,9 +7,9 @@ import pytest
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.commands.run import to_overrides
-from dd_lightning.lab.launch.configuration.site_settings import parse_entry, with_sites
-from dd_lightning.lab.sites.site_file import SiteFile, site_path
+from dd_lightning.experiment.settings.site_settings import parse_entry, with_sites
+from dd_lightning.launch.commands.run import to_overrides
+from dd_lightning.launch.sites.site_file import SiteFile, site_path
 from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.settings.yaml_files import read_stored
 from tests.sites import write_run

@@ -28,7 +28,7 @@ from tests.support.streamed_data import pair, put, tar_of
 
 pytestmark = [pytest.mark.netns, pytest.mark.patient, pytest.mark.slow, pytest.mark.timeout(1500)]
 PACKAGES = ("openssh-server", "libwrap0", "tinyproxy-bin", "socat")
-JOIN_AND_LEARNER = ("dd_lightning.cli", "dd_lightning.lab.launch.learner")
+JOIN_AND_LEARNER = ("dd_lightning.cli", "dd_lightning.experiment.training.learner")
 SITES = ("mapped", "proxied", "tunnelled")  # site k is 10.77.k.2, and home is 10.77.k.1 to it
 WORKDIR = "it's a $(folder)"
 # Each machine sees only its own folder, as $WORLD. sshd needs a user and a folder of its own.

@@ -9,9 +9,9 @@ from dd_lightning import SettingError
 from dd_lightning.cli import main
 from dd_lightning.commands.export_sources import read_task
 from dd_lightning.errors import ExitCode
+from dd_lightning.experiment.training.task import build_module, load_trained
+from dd_lightning.host.processes import scrubbed_environment
 from dd_lightning.lab.commands.prepare import prepare_data
-from dd_lightning.lab.launch.processes import scrubbed_environment
-from dd_lightning.lab.launch.task import build_module, load_trained
 from dd_lightning.syncer.checkpoints import read_manifest
 from dd_lightning.syncer.folder import RunLocked
 from dd_lightning.tasks.data.fetch import FetchError, Inaccessible
@@ -21,10 +21,10 @@ pytestmark = pytest.mark.unit
 PAGE = (DOCS / "reference/environment.md").read_text().partition("## Exit codes")[2]
 VARIABLE = r"\bDD_[A-Z_]+"
 FIRST_CALLS = {
-    "learner config.yaml --learner 0": "dd_lightning.lab.launch.learner._stored_settings",
+    "learner config.yaml --learner 0": "dd_lightning.experiment.training.learner._stored_settings",
     "syncer": "dd_lightning.syncer.command.parse",
     "launch hydra/job_logging=none hydra/hydra_logging=none": (
-        "dd_lightning.lab.commands.launch.run_experiment"
+        "dd_lightning.launch.commands.launch.run_experiment"
     ),
 }
 

@@ -11,8 +11,8 @@ from hydra.core.plugins import Plugins
 from hydra.errors import MissingConfigException
 
 from dd_lightning import cli
+from dd_lightning.experiment.settings.refusals import one_line
 from dd_lightning.extras import EXTRAS, how_to_install, missing_extra
-from dd_lightning.lab.launch.configuration.refusals import one_line
 from tests.pages import PAGES, ROOT
 
 pytestmark = pytest.mark.unit

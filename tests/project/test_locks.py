@@ -10,7 +10,7 @@ import pytest
 from dd_lightning.errors import OutageError
 from dd_lightning.host import locks
 from dd_lightning.host.locks import could_lock, lock, try_lock, unlock
-from dd_lightning.lab.sites import background
+from dd_lightning.launch.sites import background
 from dd_lightning.syncer.folder import RunLock
 from tasks.data.cache import MANIFEST, build_once
 

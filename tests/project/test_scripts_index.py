@@ -22,8 +22,8 @@ def test_the_index_names_each_script_and_no_other():
 def test_the_study_of_speeds_has_valid_settings_and_measures_a_run():
     import study_speeds as study
 
+    from dd_lightning.experiment.settings.tree import check_settings
     from dd_lightning.lab.commands.estimate import _compose
-    from dd_lightning.lab.launch.settings import check_settings
 
     short = f"{study.TASKS['digits, AdamW'][1]} trainer.max_steps=24 learners=2"
     row = study.measure(f"{study.COMMON} {short}")

@@ -11,8 +11,8 @@ from fleet_rows import FleetRows
 from virtual_fleet import Fleet, Setting
 
 from dd_lightning.cli import main
-from dd_lightning.lab.launch.finish import finish_run
 from dd_lightning.lab.report.page import report_run
+from dd_lightning.launch.finish import finish_run
 from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.run_state import RunState
 from dd_lightning.protocol.syncer_core import SyncerCore

@@ -79,7 +79,7 @@ def _command(words, folder, kill_at, notes):
         from dd_lightning import cli
 
         if words[0] == "launch":
-            from dd_lightning.lab.commands import launch
+            from dd_lightning.launch.commands import launch
 
             launch._execute = _open_only
         sys.addaudithook(_watcher(folder, kill_at, read))
@@ -123,8 +123,8 @@ def _watcher(folder, kill_at, read):
 
 def _open_only(settings, folder):
     """Open the run as its processes would, and end without training."""
-    from dd_lightning.lab.launch.jobs.syncers import syncer_arguments
-    from dd_lightning.lab.launch.starter import write_configs
+    from dd_lightning.launch.jobs.starter import write_configs
+    from dd_lightning.launch.jobs.syncers import syncer_arguments
     from dd_lightning.learner.checkpoints import newest_whole
     from dd_lightning.syncer.run import SyncerRun
     from dd_lightning.syncer.settings import parse

@@ -9,8 +9,8 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch.settings import check_settings
-from dd_lightning.lab.launch.task import build_module
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.experiment.training.task import build_module
 from dd_lightning.tasks.text.nanogpt import MAX_TEXT_BYTES, CharacterData
 from tests.simulated_runs import Silent, prepare
 

@@ -21,8 +21,11 @@ LEVELS = (  # a package may import packages of the levels above its own line
     {"learner", "syncer"},
     {"commands"},
     {"tasks"},
+    {"experiment"},
     {"lab"},
+    {"launch"},
 )
+ENTRIES = {"dd_lightning.lab.api"}  # like `cli`, it stands above all packages
 TASK_LEVELS = (  # the same within `tasks/`
     {"data"},
     {"streaming"},
@@ -85,7 +88,7 @@ def package_of(module: str, top: str) -> str:
 
 def level_of(module: str, top: str = "dd_lightning.") -> int | None:
     """None: a module beside the packages, as `cli`."""
-    levels = enumerate(LAYERS[top])
+    levels = enumerate(() if module in ENTRIES else LAYERS[top])
     return next((level for level, names in levels if package_of(module, top) in names), None)
 
 
@@ -95,8 +98,9 @@ def test_every_package_has_a_level(top) -> None:
     assert packages == set.union(*LAYERS[top])
 
 
-def test_nothing_outside_the_lab_imports_it() -> None:
-    lab = {module for module in MODULES if level_of(module) == len(LEVELS) - 1}
+def test_the_library_does_not_import_the_experiment_kit() -> None:
+    kit = ("experiment", "lab", "launch")
+    lab = {module for module in MODULES if package_of(module, "dd_lightning.") in kit}
     wrong = {module: found for module in MODULES.keys() - lab if (found := IMPORTS[module] & lab)}
     assert wrong == {}
 
@@ -130,7 +134,7 @@ def test_learners_take_lightning_from_the_package_in_use() -> None:
 
 
 def folder_of(module: str) -> str:
-    """Its package with all below it, as `dd_lightning.learner` or `dd_lightning.lab.launch`."""
+    """Its package with all below it, as `dd_lightning.learner` or `dd_lightning.launch`."""
     parts = module.split(".")
     return ".".join(parts[: 3 if parts[1:2] in (["lab"], ["tasks"]) else 2])
 

@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from dd_lightning.algorithm.checks import DEFAULT_AVERAGE_PATTERN
-from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.layout import build_layout
 from dd_lightning.protocol.messages import Join, TensorInfo, Welcome

@@ -12,7 +12,7 @@ import pytest
 from dd_lightning.lab.chaos.injector import RunChaos
 from dd_lightning.lab.chaos.orders import DONE, ORDERS, NewRows, append
 from dd_lightning.lab.chaos.plan import FaultPlan, RunShape
-from dd_lightning.lab.launch.run import ChaosTargets
+from dd_lightning.launch.run import ChaosTargets
 
 pytestmark = pytest.mark.unit
 SHAPE = RunShape(
@@ -161,7 +161,7 @@ def test_children_that_are_paused_go_on_with_the_end_of_the_run(monkeypatch):
         def wait(self):
             pass
 
-    module = "dd_lightning.lab.launch.run"
+    module = "dd_lightning.launch.run"
     monkeypatch.setattr(f"{module}.pause", lambda pid, s: stopped.append((pid, s)) or Waker())
     monkeypatch.setattr(f"{module}.resume", went_on.append)
     child = SimpleNamespace(pid=10, exit_code=lambda: None)

@@ -7,8 +7,8 @@ import os
 import pytest
 from hydra.core.global_hydra import GlobalHydra
 
-from dd_lightning.lab.commands.launch import main
-from dd_lightning.lab.launch import processes
+from dd_lightning.host import processes
+from dd_lightning.launch.commands.launch import main
 
 pytestmark = pytest.mark.unit
 

@@ -12,10 +12,10 @@ from lightning.pytorch.strategies import FSDPStrategy
 from omegaconf import OmegaConf
 
 import dd_lightning.conf as conf
-from dd_lightning.lab.launch.configuration.site_settings import with_sites
-from dd_lightning.lab.launch.learner import inner_of
-from dd_lightning.lab.launch.settings import check_settings
-from dd_lightning.lab.launch.task import build_module, check_task
+from dd_lightning.experiment.settings.site_settings import with_sites
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.experiment.training.learner import inner_of
+from dd_lightning.experiment.training.task import build_module, check_task
 from dd_lightning.protocol.config import PRESETS, AlgorithmConfig, SyncerConfig, Timeouts
 from dd_lightning.tasks.text.gpt import Block
 

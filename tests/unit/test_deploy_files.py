@@ -12,9 +12,9 @@ import pytest
 import yaml
 from jsonschema import Draft202012Validator
 
-from dd_lightning.lab.commands.run import to_overrides
-from dd_lightning.lab.launch.configuration.site_settings import with_sites
-from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.experiment.settings.site_settings import with_sites
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.launch.commands.run import to_overrides
 from dd_lightning.learner.process.machine import CPUS_PER_GPU, node_memory
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.syncer.machine import request_for

@@ -8,11 +8,11 @@ import sys
 
 import pytest
 
-from dd_lightning.lab.commands import launch
-from dd_lightning.lab.launch import cluster
-from dd_lightning.lab.launch.cluster import watch_run
-from dd_lightning.lab.launch.engine import NoAnswer
-from dd_lightning.lab.launch.view import View
+from dd_lightning.launch.clusters import cluster
+from dd_lightning.launch.clusters.cluster import watch_run
+from dd_lightning.launch.clusters.engine import NoAnswer
+from dd_lightning.launch.commands import launch
+from dd_lightning.launch.view import View
 
 pytestmark = pytest.mark.unit
 

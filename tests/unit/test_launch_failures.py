@@ -7,7 +7,7 @@ import dataclasses
 import pytest
 from bench_failures import RunFigures, failure_checks, result
 
-from dd_lightning.lab.launch.simulated import Step, read_steps
+from dd_lightning.experiment.settings.simulated import Step, read_steps
 
 pytestmark = pytest.mark.unit
 GOOD = RunFigures(

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from dd_lightning.lab.launch.finish import finish_run
+from dd_lightning.launch.finish import finish_run
 from dd_lightning.records import read_tape
 from dd_lightning.records.tape import TapeWriter
 

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from dd_lightning.lab.chaos.orders import NewRows
-from dd_lightning.lab.launch.supervision import FOLLOWED_LINES, Supervisor
+from dd_lightning.launch.jobs.supervision import FOLLOWED_LINES, Supervisor
 
 pytestmark = pytest.mark.unit
 

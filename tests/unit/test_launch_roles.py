@@ -8,10 +8,10 @@ import zipfile
 
 import pytest
 
-from dd_lightning.lab.launch.jobs.logs import DataProgress
-from dd_lightning.lab.launch.processes import Child
-from dd_lightning.lab.launch.settings import check_settings
-from dd_lightning.lab.launch.starter import ProcessStarter
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.host.processes import Child
+from dd_lightning.launch.jobs.logs import DataProgress
+from dd_lightning.launch.jobs.starter import ProcessStarter
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

@@ -15,7 +15,7 @@ from lightning.fabric.plugins.precision.precision import _PRECISION_INPUT
 from lightning.pytorch.accelerators import AcceleratorRegistry
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch.settings import (
+from dd_lightning.experiment.settings.tree import (
     Experiment,
     TrainerArguments,
     check_settings,
@@ -24,7 +24,7 @@ from dd_lightning.lab.launch.settings import (
     name_aim_experiment,
     trainer_parameters,
 )
-from dd_lightning.lab.launch.task import check_task
+from dd_lightning.experiment.training.task import check_task
 from dd_lightning.protocol.read_settings import read_struct
 
 pytestmark = pytest.mark.unit

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from dd_lightning.lab.launch.callbacks import StepFloor
+from dd_lightning.experiment.training.callbacks import StepFloor
 
 pytestmark = pytest.mark.unit
 

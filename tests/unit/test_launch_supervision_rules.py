@@ -6,8 +6,9 @@ import signal
 
 import pytest
 
-from dd_lightning.lab.launch import processes
-from dd_lightning.lab.launch.jobs.restarts import (
+from dd_lightning.host import processes
+from dd_lightning.host.processes import Interrupt
+from dd_lightning.launch.jobs.restarts import (
     CRASH_LOOP,
     DONE,
     GIVE_UP,
@@ -15,8 +16,7 @@ from dd_lightning.lab.launch.jobs.restarts import (
     MOST_BACK_OFF_S,
     RESTART,
 )
-from dd_lightning.lab.launch.processes import Interrupt
-from dd_lightning.lab.launch.supervision import Supervisor
+from dd_lightning.launch.jobs.supervision import Supervisor
 from dd_lightning.syncer.command import MOVED_CODE
 
 pytestmark = pytest.mark.unit

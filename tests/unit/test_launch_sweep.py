@@ -10,11 +10,11 @@ import yaml
 from hydra.core.global_hydra import GlobalHydra
 
 from dd_lightning.cli import main
-from dd_lightning.lab.commands import launch as app
-from dd_lightning.lab.launch import sweep
-from dd_lightning.lab.launch.sweep import find_or_take, fingerprint, own_folder, take
 from dd_lightning.lab.report.measures import JOB, StudyPlan, check_objective, objective_of
 from dd_lightning.lab.report.study import read_study
+from dd_lightning.launch import sweep
+from dd_lightning.launch.commands import launch as app
+from dd_lightning.launch.sweep import find_or_take, fingerprint, own_folder, take
 from dd_lightning.records.tape import runs_in
 from tests.sweeps import MadeUpRuns, stamps, summaries
 

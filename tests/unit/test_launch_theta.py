@@ -13,7 +13,7 @@ from torch import nn
 
 from dd_lightning.commands import export as command
 from dd_lightning.commands.export_files import lightning_checkpoint
-from dd_lightning.lab.launch.evaluator import Evaluator
+from dd_lightning.experiment.training.evaluator import Evaluator
 from dd_lightning.tasks.text import GPTModule
 from dd_lightning.theta import STATE_KEY, load_parameters, load_theta
 

@@ -20,8 +20,8 @@ from study_bias import (
 )
 
 from dd_lightning.algorithm import Average
-from dd_lightning.lab.launch.settings import check_settings
-from dd_lightning.lab.launch.task import build_data, build_module
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.experiment.training.task import build_data, build_module
 
 pytestmark = pytest.mark.unit
 EVERYONE = (Part("0", 1, 1.0), Part("1", 1, 1.0))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import lightning.pytorch as pl
 import pytest
 
-from dd_lightning.lab.launch.training.validation import validation_trainer
+from dd_lightning.experiment.training.validation import validation_trainer
 from dd_lightning.syncer.run import make_trainer
 
 pytestmark = pytest.mark.unit

@@ -6,9 +6,9 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.commands.run import to_overrides
-from dd_lightning.lab.launch.jobs.devices import devices_of
-from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.launch.commands.run import to_overrides
+from dd_lightning.launch.jobs.devices import devices_of
 
 pytestmark = pytest.mark.unit
 

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from dd_lightning.lab.launch.simulated import JoinLeaveSchedule, Move
+from dd_lightning.experiment.settings.simulated import JoinLeaveSchedule, Move
 from dd_lightning.lab.simulate.processes import VirtualChildren, VirtualDisk, VirtualProcess
 from dd_lightning.lab.simulate.time import Actor, VirtualTime
 from dd_lightning.transport.frames import SILENCE_S, Disconnected

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from dd_lightning.lab.launch.simulated import StepTimes
+from dd_lightning.experiment.settings.simulated import StepTimes
 from dd_lightning.lab.simulate.time import (
     BOUNDARIES_LAST,
     MESSAGES_FIRST,

@@ -16,6 +16,13 @@ from msgspec.structs import replace
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.command_line import (
+    check_learners,
+    check_site_keys,
+    with_open_keys,
+)
+from dd_lightning.experiment.settings.site_settings import sites_of, with_sites
+from dd_lightning.experiment.settings.tree import NO_NETWORK, check_settings, is_data_parallel
 from dd_lightning.lab.commands.estimate_flags import make_parser
 from dd_lightning.lab.commands.estimate_model import (
     BATCH,
@@ -39,21 +46,14 @@ from dd_lightning.lab.commands.estimate_text import (
     size,
 )
 from dd_lightning.lab.commands.shared_flags import as_settings, sites_setting
-from dd_lightning.lab.launch.clusters.job_memory import has_half_weights, state_parts
-from dd_lightning.lab.launch.clusters.syncer_job import evaluator_memory, with_expected_merge
-from dd_lightning.lab.launch.configuration.command_line import (
-    check_learners,
-    check_site_keys,
-    with_open_keys,
-)
-from dd_lightning.lab.launch.configuration.site_settings import sites_of, with_sites
-from dd_lightning.lab.launch.settings import NO_NETWORK, check_settings, is_data_parallel
 from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.report.stored_settings import is_below
 from dd_lightning.lab.simulate.estimate import Estimate, Machine, estimate_run
 from dd_lightning.lab.simulate.estimate_defaults import DEFAULT_MEMORY_BYTES
 from dd_lightning.lab.simulate.estimate_plan import Plan, Planner, Run
 from dd_lightning.lab.simulate.goodput import FleetParameters, simulate_fleet
+from dd_lightning.launch.clusters.job_memory import has_half_weights, state_parts
+from dd_lightning.launch.clusters.syncer_job import evaluator_memory, with_expected_merge
 from dd_lightning.learner.process.machine import CPUS_PER_GPU, codec_threads, node_memory
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.defaults.merge_cost import USUAL_TENSORS
@@ -439,8 +439,8 @@ def _compose(overrides: list[str]) -> dict[str, Any]:
     from hydra.errors import HydraException
     from omegaconf.errors import OmegaConfBaseException
 
-    from dd_lightning.lab.commands.launch import one_line
-    from dd_lightning.lab.launch.configuration.site_ranks import values_of
+    from dd_lightning.experiment.settings.site_ranks import values_of
+    from dd_lightning.launch.commands.launch import one_line
 
     GlobalHydra.instance().clear()
     try:

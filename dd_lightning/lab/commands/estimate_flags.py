@@ -10,7 +10,7 @@ from __future__ import annotations
 import argparse
 
 from dd_lightning.commands.parsing import OneLineParser, amount, count
-from dd_lightning.lab.launch.configuration.site_settings import MONEY
+from dd_lightning.experiment.settings.site_settings import MONEY
 from dd_lightning.lab.simulate.estimate_defaults import BATCH_TOKENS, DEFAULT_MEMORY_BYTES, MFU
 from dd_lightning.lab.simulate.goodput import FleetParameters
 

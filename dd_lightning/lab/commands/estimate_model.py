@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from dd_lightning.lab.launch.configuration.syncer_settings import value_at
+from dd_lightning.experiment.settings.syncer_settings import value_at
 from dd_lightning.lab.simulate.estimate_defaults import BATCH_TOKENS
 from dd_lightning.lab.simulate.estimate_plan import Workload
 from dd_lightning.protocol.messages import TensorInfo
@@ -111,7 +111,7 @@ def _count(values: Mapping[str, Any]) -> Workload:
 
 def _shapes(values: Mapping[str, Any]) -> Any:
     """Build the task's module, on the meta device if it supports that."""
-    from dd_lightning.lab.launch.task import build_module
+    from dd_lightning.experiment.training.task import build_module
 
     module = build_module(values)
     getattr(module, "configure_shapes", module.configure_model)()  # where layers are made late

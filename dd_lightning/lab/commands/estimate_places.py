@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dd_lightning.algorithm.checks import refuse
-from dd_lightning.lab.launch.configuration.site_settings import Site
+from dd_lightning.experiment.settings.site_settings import Site
 from dd_lightning.lab.network.profiles import SAME_REGION, Link, WanProfile
 from dd_lightning.protocol.read_settings import did_you_mean
 

@@ -9,24 +9,24 @@ from typing import Any
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.commands.estimate_model import BATCH, Workloads
-from dd_lightning.lab.commands.estimate_places import Places, places_of, region_of
-from dd_lightning.lab.launch.clusters.slurm_scripts import gpus_per_node
-from dd_lightning.lab.launch.configuration.command_line import with_open_keys
-from dd_lightning.lab.launch.configuration.site_gpus import nodes_of
-from dd_lightning.lab.launch.configuration.site_settings import (
+from dd_lightning.experiment.settings.command_line import with_open_keys
+from dd_lightning.experiment.settings.site_gpus import nodes_of
+from dd_lightning.experiment.settings.site_settings import (
     CURRENCY,
     DATA_FILES,
     Site,
     all_faults,
     sites_of,
 )
-from dd_lightning.lab.launch.configuration.syncer_settings import value_at
-from dd_lightning.lab.launch.settings import Settings, learner_values
+from dd_lightning.experiment.settings.syncer_settings import value_at
+from dd_lightning.experiment.settings.tree import Settings, learner_values
+from dd_lightning.lab.commands.estimate_model import BATCH, Workloads
+from dd_lightning.lab.commands.estimate_places import Places, places_of, region_of
 from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.report.stored_settings import flatten, is_below, name_of
 from dd_lightning.lab.simulate.estimate import Machine
 from dd_lightning.lab.simulate.estimate_plan import Candidate
+from dd_lightning.launch.clusters.slurm_scripts import gpus_per_node
 from dd_lightning.settings.yaml_files import read_yaml
 
 SHAPE = ("nodes", "gpus_per_node", "gpus", "gres", "num_gpus")  # of a learner's job

@@ -91,7 +91,7 @@ def _earlier_release(tape: Path) -> str | None:
 def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
     import torch
 
-    from dd_lightning.lab.launch.settings import check_settings
+    from dd_lightning.experiment.settings.tree import check_settings
     from dd_lightning.lab.simulate.replay import Replay
     from dd_lightning.lab.simulate.replay_script import Script
     from dd_lightning.lab.simulate.what_if import run_what_if, what_if_settings

@@ -18,15 +18,11 @@ from lightning.pytorch.plugins.io import TorchCheckpointIO
 from torch import Tensor
 
 from dd_lightning.algorithm.fragments import canonical_name
-from dd_lightning.lab.launch.finish import finish_run
-from dd_lightning.lab.launch.learner import CHECKPOINTS
-from dd_lightning.lab.launch.processes import Interrupt
-from dd_lightning.lab.launch.run import Outcome
-from dd_lightning.lab.launch.settings import DataParallel, Settings
-from dd_lightning.lab.launch.simulated import StepTimes
-from dd_lightning.lab.launch.starter import write_configs
-from dd_lightning.lab.launch.task import check_validation
-from dd_lightning.lab.launch.view import View
+from dd_lightning.experiment.settings.simulated import StepTimes
+from dd_lightning.experiment.settings.tree import DataParallel, Settings
+from dd_lightning.experiment.training.learner import CHECKPOINTS
+from dd_lightning.experiment.training.task import check_validation
+from dd_lightning.host.processes import Interrupt
 from dd_lightning.lab.network.link import unshaped
 from dd_lightning.lab.simulate.curve_points import CurvePoints
 from dd_lightning.lab.simulate.data_parallel_time import (
@@ -42,6 +38,10 @@ from dd_lightning.lab.simulate.ddp.member import MemberProcess, Work
 from dd_lightning.lab.simulate.ddp.ranks import Ranks
 from dd_lightning.lab.simulate.processes import VirtualEvaluator
 from dd_lightning.lab.simulate.time import open_gpu
+from dd_lightning.launch.finish import finish_run
+from dd_lightning.launch.jobs.starter import write_configs
+from dd_lightning.launch.run import Outcome
+from dd_lightning.launch.view import View
 from dd_lightning.records.tape import TAPE, TapeWriter
 from dd_lightning.theta import parameters_sha256
 

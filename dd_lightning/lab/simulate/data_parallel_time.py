@@ -30,6 +30,7 @@ from msgspec import structs
 from torch import Tensor
 
 from dd_lightning.algorithm.grace import quantile
+from dd_lightning.experiment.settings.tree import DataParallel
 from dd_lightning.lab.chaos.faults import (
     AWAY,
     BY_PROXY,
@@ -41,7 +42,6 @@ from dd_lightning.lab.chaos.faults import (
     proxy_command,
 )
 from dd_lightning.lab.chaos.plan import FaultPlan
-from dd_lightning.lab.launch.settings import DataParallel
 from dd_lightning.lab.network.link import Direction, LinkModel, LinkPath, PathFaults
 from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.records.tape import SCHEMA, TapeWriter

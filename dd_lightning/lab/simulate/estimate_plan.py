@@ -16,7 +16,7 @@ import numpy as np
 from msgspec import structs
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.launch.configuration.site_gpus import Gpus
+from dd_lightning.experiment.settings.site_gpus import Gpus
 from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.simulate.estimate import Estimate, LearnerEstimate, Machine, device_memory
 from dd_lightning.lab.simulate.estimate_defaults import MFU

@@ -14,15 +14,15 @@ import lightning.pytorch as pl
 from lightning.pytorch.callbacks import Callback, Checkpoint
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
+from dd_lightning.experiment.settings.tree import Settings
+from dd_lightning.experiment.training.learner import CHECKPOINTS, train
 from dd_lightning.lab.chaos.callback import FaultCallback
-from dd_lightning.lab.launch.learner import CHECKPOINTS, train
-from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.lab.launch.supervision import FINISHED_CODE, KILLED_CODE, LEFT_CODE
 from dd_lightning.lab.report.series import SPANS
 from dd_lightning.lab.simulate.network import Session, VirtualNetwork
 from dd_lightning.lab.simulate.processes import VirtualProcess
 from dd_lightning.lab.simulate.start_barrier import StartBarrier
 from dd_lightning.lab.simulate.time import Action, Actor, Event
+from dd_lightning.launch.jobs.supervision import FINISHED_CODE, KILLED_CODE, LEFT_CODE
 from dd_lightning.learner.comm import Attempts, Comm, Delivery
 from dd_lightning.learner.process.stopping import Terminated
 from dd_lightning.learner.session import SLICE_S

@@ -19,9 +19,9 @@ from lightning.pytorch.callbacks import Callback
 from msgspec import structs
 from torch import Tensor
 
+from dd_lightning.experiment.settings.tree import Settings
+from dd_lightning.experiment.training.learner import train
 from dd_lightning.lab.chaos.poisoning import Poisoning
-from dd_lightning.lab.launch.learner import train
-from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.simulate.replay_script import (
     CannotReplay,
     LifeScript,

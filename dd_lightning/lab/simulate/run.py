@@ -18,22 +18,12 @@ import lightning.pytorch as pl
 from msgspec.structs import replace
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.simulated import JOIN, JoinLeaveSchedule, Move, StepTimes
+from dd_lightning.experiment.settings.tree import Settings
+from dd_lightning.experiment.training.evaluator import INITIAL
+from dd_lightning.experiment.training.task import prepare_task
+from dd_lightning.host.processes import Interrupt
 from dd_lightning.lab.chaos.injector import RunChaos
-from dd_lightning.lab.launch.evaluator import INITIAL
-from dd_lightning.lab.launch.processes import Interrupt
-from dd_lightning.lab.launch.run import END_STAGE_S, Outcome, Run
-from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.lab.launch.simulated import JOIN, JoinLeaveSchedule, Move, StepTimes
-from dd_lightning.lab.launch.supervision import (
-    SYNCER,
-    SupervisedProcesses,
-    Supervisor,
-    learner_role,
-    syncer_index,
-    syncer_role,
-)
-from dd_lightning.lab.launch.task import prepare_task
-from dd_lightning.lab.launch.view import View
 from dd_lightning.lab.simulate.curve_points import CurvePoints
 from dd_lightning.lab.simulate.learner import VirtualLearner
 from dd_lightning.lab.simulate.network import VirtualNetwork
@@ -49,6 +39,16 @@ from dd_lightning.lab.simulate.shards import Rack
 from dd_lightning.lab.simulate.stand_in import StandIn
 from dd_lightning.lab.simulate.start_barrier import StartBarrier
 from dd_lightning.lab.simulate.time import VirtualTime, open_gpu
+from dd_lightning.launch.jobs.supervision import (
+    SYNCER,
+    SupervisedProcesses,
+    Supervisor,
+    learner_role,
+    syncer_index,
+    syncer_role,
+)
+from dd_lightning.launch.run import END_STAGE_S, Outcome, Run
+from dd_lightning.launch.view import View
 from dd_lightning.records.tape import TAPE
 from dd_lightning.syncer.best import kept_if_best
 from dd_lightning.syncer.folder import list_checkpoints

@@ -16,8 +16,8 @@ from statistics import fmean
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.launch.evaluator import Evaluator
-from dd_lightning.lab.launch.settings import Settings, check_settings
+from dd_lightning.experiment.settings.tree import Settings, check_settings
+from dd_lightning.experiment.training.evaluator import Evaluator
 from dd_lightning.lab.simulate.replay import Outcome, Replay
 from dd_lightning.lab.simulate.replay_script import (
     CannotReplay,

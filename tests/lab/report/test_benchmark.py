@@ -22,7 +22,7 @@ from study_heuristics import HEURISTICS, PatchedRuns
 from study_heuristics import table as heuristics_table
 from tuning import LOW_DECAY, METHODS, OUTER_MOMENTUM, OUTER_RATE, RATE, search
 
-from dd_lightning.lab.launch.settings import check_settings
+from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.lab.report.stored_rows import benchmark_file
 from dd_lightning.lab.report.stored_settings import flatten
 from dd_lightning.protocol.defaults.automatic import decide

@@ -15,8 +15,8 @@ from dd_lightning.lab.report.study_curves import draw_curves, draw_set_curves
 from dd_lightning.lab.report.study_report import draw_measures, draw_pareto, report_study
 from dd_lightning.records.running_summary import read_results
 from dd_lightning.records.tape import runs_in
-from tests.lab.launch.training import test_task_habits as habits
-from tests.lab.launch.training.test_task_habits import without_figures  # noqa: F401
+from tests.experiment.training import test_task_habits as habits
+from tests.experiment.training.test_task_habits import without_figures  # noqa: F401
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 COLOURS = {"Decoupled DiLoCo": style.BLUE, "DDP": style.ORANGE}

@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from dd_lightning.cli import main
-from dd_lightning.lab.commands.run import to_overrides
 from dd_lightning.lab.simulate.estimate import estimate_run
+from dd_lightning.launch.commands.run import to_overrides
 from tests.fleet import of_a_large_model
 from tests.protocol.bandwidth.test_links import GOOD, fleet_of
 from tests.support.stand_in_runs import FAST, play, settings_of

@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from dd_lightning.cli import main
+from dd_lightning.experiment.settings.site_gpus import read_gpus
+from dd_lightning.experiment.settings.site_settings import sites_of, with_sites
+from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.lab.commands.shared_flags import as_settings
-from dd_lightning.lab.launch.configuration.site_gpus import read_gpus
-from dd_lightning.lab.launch.configuration.site_settings import sites_of, with_sites
-from dd_lightning.lab.launch.settings import check_settings
 from dd_lightning.lab.simulate.estimate_plan import (
     NANOGPT_SPEED_UP,
     SPEED_UPS,

@@ -8,11 +8,11 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler, random_split
 
+from dd_lightning.experiment.training.task import load_trained
 from dd_lightning.lab.api import RunFailed, launch
-from dd_lightning.lab.launch.task import load_trained
 from dd_lightning.lab.simulate.data_parallel import DataParallelRun
-from tests.lab.launch.training import test_task_habits as habits
-from tests.lab.launch.training.test_task_habits import without_figures  # noqa: F401
+from tests.experiment.training import test_task_habits as habits
+from tests.experiment.training.test_task_habits import without_figures  # noqa: F401
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 SEEN = {}  # by the members' ranks

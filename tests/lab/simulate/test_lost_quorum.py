@@ -2,7 +2,7 @@
 
 import pytest
 
-from dd_lightning.lab.launch.task import check_task
+from dd_lightning.experiment.training.task import check_task
 from dd_lightning.lab.simulate.run import SimulatedRun
 from tests.simulated_runs import Silent
 from tests.support.stand_in_runs import FAST, settings_of

@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from dd_lightning.algorithm.checks import CODECS
+from dd_lightning.experiment.training.task import load_trained, untrained
 from dd_lightning.lab.api import launch
-from dd_lightning.lab.launch.task import load_trained, untrained
 from dd_lightning.records import read_tape
-from tests.lab.launch.training.test_task_habits import configured, without_figures  # noqa: F401
+from tests.experiment.training.test_task_habits import configured, without_figures  # noqa: F401
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 BUILT_IN_CODECS = sorted(

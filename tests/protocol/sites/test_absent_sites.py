@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.lab.sites.uplink import Uplink
+from dd_lightning.launch.sites.uplink import Uplink
 from dd_lightning.protocol.messages import Join, TensorInfo
 from dd_lightning.records.site_reports import UNREACHED, SiteReport
 from dd_lightning.syncer.site_news import sizes_on_tape

@@ -8,8 +8,8 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch.settings import check_settings
-from dd_lightning.lab.launch.task import build_data
+from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.experiment.training.task import build_data
 from tests.pages import DOCS, arguments_of
 from tests.simulated_runs import QUICK, Silent, prepare
 from tests.support.streamed_data import document, pair, put, tar_of, write_texts

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from dd_lightning.errors import OutageError, SettingError
-from dd_lightning.lab.sites.uplink import Uplink
+from dd_lightning.launch.sites.uplink import Uplink
 from dd_lightning.records.site_reports import SiteReport
 from dd_lightning.tasks.data import fetch, hub_datasets
 from dd_lightning.tasks.models import hub

@@ -7,7 +7,7 @@ import torch
 from hydra import compose, initialize_config_module
 
 from dd_lightning.errors import OutageError, SettingError
-from dd_lightning.lab.launch.training.task_trainer import precision_here
+from dd_lightning.experiment.training.task_trainer import precision_here
 from dd_lightning.tasks.models import hub
 from dd_lightning.tasks.models.speed import FlopCounter, peak_flops
 from tests.small_models import QUICK, batch_for, conversation_batch, fit, small, talk

@@ -9,7 +9,7 @@ from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.api import compose, launch, load_results
 from dd_lightning.tasks.streaming import CaptionStreamDataModule, TextStreamDataModule
-from tests.lab.launch.training.test_task_habits import without_figures  # noqa: F401
+from tests.experiment.training.test_task_habits import without_figures  # noqa: F401
 from tests.small_models import small, trainer
 from tests.support.streamed_data import attached, document, pair, put, tar_of, train, write_texts
 

@@ -13,10 +13,15 @@ from lightning.pytorch.plugins.io import TorchCheckpointIO
 from lightning.pytorch.utilities.exceptions import MisconfigurationException
 from torch import Tensor
 
-from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.lab.launch.task import build_data, build_module, has_ddp_samples, takes_slots
-from dd_lightning.lab.launch.training.task_cautions import TaskCautions, averagers, shared_cautions
-from dd_lightning.lab.launch.training.task_trainer import is_plain, task_trainer
+from dd_lightning.experiment.settings.tree import Settings
+from dd_lightning.experiment.training.task import (
+    build_data,
+    build_module,
+    has_ddp_samples,
+    takes_slots,
+)
+from dd_lightning.experiment.training.task_cautions import TaskCautions, averagers, shared_cautions
+from dd_lightning.experiment.training.task_trainer import is_plain, task_trainer
 from dd_lightning.lab.simulate.ddp.collectives import ThreadGroup
 from dd_lightning.lab.simulate.ddp.own_data import run_hooks_alone
 from dd_lightning.lab.simulate.ddp.own_randomness import OwnRandomness

@@ -1,0 +1,435 @@
+"""The task of a run: its LightningModule and LightningDataModule, and a trained model of it.
+
+`python -m dd_lightning.experiment.training.task RUN/config.yaml` checks its settings and makes its
+data.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import json
+import logging
+import sys
+import traceback
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import torch
+import yaml
+from hydra.errors import InstantiationException
+from hydra.utils import instantiate
+from lightning.pytorch.utilities.exceptions import MisconfigurationException
+from lightning.pytorch.utilities.model_helpers import is_overridden
+from torch.nn.parameter import is_lazy
+
+from dd_lightning.algorithm.checks import refuse
+from dd_lightning.algorithm.fragments import canonical_name
+from dd_lightning.commands.export_sources import read_weights
+from dd_lightning.commands.export_state import TrainedState
+from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
+from dd_lightning.experiment.settings.tree import (
+    GROUPS,
+    Experiment,
+    at_home,
+    data_files,
+    data_share,
+    is_data_parallel,
+    learner_values,
+    with_order,
+)
+from dd_lightning.experiment.training.task_trainer import (
+    accelerator_here,
+    is_built_in,
+    trainer_arguments,
+)
+from dd_lightning.experiment.training.validation import (
+    Load,
+    Validation,
+    loss_name,
+    validation_trainer,
+)
+from dd_lightning.launch.jobs.starter import AFTER_STDIN, CONFIG, FROZEN, PARAMETERS, REFUSED
+from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.records.data_account import ACCOUNT
+from dd_lightning.records.lightning_logger import check_targets
+from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.syncer.folder import list_checkpoints
+from dd_lightning.syncer.parts import common_files, syncer_folders
+from dd_lightning.theta import (
+    STATE_KEY,
+    SyncerCheckpoint,
+    load_theta,
+    put_together,
+    read_checkpoint,
+)
+
+TRIAL_BATCHES = 2  # of the validation before a run, as many as Lightning's sanity check has
+SET_BY_THE_LAUNCHER = {  # arguments of the Trainer, and the settings that stand for them
+    "devices": "learner=ddp learner.devices=N",
+    "num_nodes": "the launcher's options (docs/deploy/README.md)",
+    "strategy": "learner=ddp, fsdp or fsdp2",
+    "logger": "logger=NAME",
+    "default_root_dir": "hydra.run.dir",
+    "enable_checkpointing": "checkpoint.every_s",
+}
+
+
+def build_module(values: Mapping[str, Any]) -> pl.LightningModule:
+    """The model of `task.module`. Raises ValueError for a setting that it refuses."""
+    return _build(values, "module")
+
+
+def build_data(
+    values: Mapping[str, Any], data_slot: int = 0, num_data_slots: int = 1
+) -> pl.LightningDataModule:
+    """The data of `task.data`, for one learner's share of it (see `takes_slots`). Raises ValueError
+    for a setting that it refuses."""
+    share = {"data_slot": data_slot, "num_data_slots": num_data_slots}
+    values = with_order(at_home(values), "sequential")
+    return _build(values, "data", **(share if takes_slots(values) else {}))
+
+
+def takes_slots(values: Mapping[str, Any]) -> bool:
+    """Whether the datamodule separates the learners' data itself, else the strategy must."""
+    datamodule = _target_of(values, "data")
+    return {"data_slot", "num_data_slots"} <= inspect.signature(datamodule).parameters.keys()
+
+
+def has_ddp_samples(values: Mapping[str, Any]) -> bool:
+    """Whether the baseline's members draw as DDP's ranks do, and not as the learners would."""
+    is_chosen = values["learner"].get("data") in ("shard", "seed")
+    return values["learners"] > 1 and not is_chosen and not takes_slots(values)
+
+
+def task_validation(values: Mapping[str, Any], callbacks: Sequence[pl.Callback] = ()) -> Validation:
+    """Return the task's validation, with the held-out samples of the run's learners."""
+
+    def build() -> tuple[pl.LightningModule, pl.LightningDataModule]:
+        pl.seed_everything(values["seed"], workers=True, verbose=False)
+        task = build_module(values), build_data(values)
+        is_ddp = is_data_parallel(values) and has_ddp_samples(values)
+        if is_ddp or values.get("learner", {}).get("name") in GROUPS:
+            # Lightning seeds the ranks of a group again before `setup`, which may split the data.
+            pl.seed_everything(values["seed"], workers=True, verbose=False)
+        return task
+
+    return Validation(values, build, callbacks)
+
+
+def _target_of(values: Mapping[str, Any], part: str) -> Any:
+    """Import what `_target_` names. A wrong name is a SettingError, and a failing module a bug."""
+    path = values["task"][part]["_target_"]
+    try:
+        return instantiate({"_target_": path}, _partial_=True).func
+    except InstantiationException as error:
+        cause = error.__cause__ and error.__cause__.__cause__
+    is_missing = isinstance(cause, ModuleNotFoundError) and f"{path}.".startswith(f"{cause.name}.")
+    if cause is None or is_missing:
+        fix = "Install its package, or put its folder on PYTHONPATH."
+        raise refuse(f"task.{part}._target_", path, "an importable class", fix)
+    raise cause
+
+
+def _build(values: Mapping[str, Any], part: str, **extra: Any) -> Any:
+    _target_of(values, part)
+    try:
+        return instantiate({"_convert_": "all", **values["task"][part]}, **extra)
+    except InstantiationException as error:
+        cause = error.__cause__
+        if cause is None:
+            raise
+    if isinstance(cause, SettingError) or _has_wrong_arguments(cause, values["task"][part]):
+        prefix = "" if str(cause).startswith("task.") else f"task.{part}: "
+        raise SettingError(f"{prefix}{cause}") from cause
+    raise cause  # not Hydra's wrapper, which would pass for a wrong setting
+
+
+def _has_wrong_arguments(error: BaseException, settings: Mapping[str, Any]) -> bool:
+    """Whether Python has refused the settings as arguments, and no code of the class has failed."""
+    if not isinstance(error, TypeError):
+        return False
+    is_of_the_call = len(traceback.extract_tb(error.__traceback__)) == 1
+    return is_of_the_call or any(  # a key that `**kwargs` has handed on
+        f"unexpected keyword argument {key!r}" in str(error) for key in settings
+    )
+
+
+# -------------------------------------------------------------------------------------------------
+# Checks before a run.
+
+
+def check_task(values: Mapping[str, Any], num_data_slots: int) -> pl.LightningDataModule:
+    """Build module, Trainer and data of each kind of learner once; ValueError where one refuses its
+    settings. Returns the data of learners without overrides, to prepare."""
+    is_local = values["launcher"].get("name", "local") == "local"
+    check_targets(values.get("logger") or {})
+    module = build_module(values)
+    _check_class("module", module, pl.LightningModule)
+    for learner in map(str, values["learner"]["overrides"] or {}):
+        own = learner_values(values, learner)
+        if own["task"]["module"] != values["task"]["module"]:
+            build_module(own)
+        _check_trainer(own["trainer"], module, is_local)
+        if is_local or data_files(own) == data_files(values):  # else only that learner sees them
+            build_data(own, *data_share(values, learner, _slot(learner), num_data_slots))
+    _check_trainer(values["trainer"], module, is_local)
+    data = build_data(values, 0, num_data_slots)
+    _check_class("data", data, pl.LightningDataModule)
+    return data
+
+
+def _check_class(part: str, built: Any, wanted: type) -> None:
+    if not isinstance(getattr(built, "_orig_mod", built), wanted):  # it may be compiled
+        raise SettingError(
+            f"task.{part} is a {type(built).__name__}; allowed: a {wanted.__name__} of "
+            "`lightning.pytorch`. Import that in place of `pytorch_lightning`, if the task uses it."
+        )
+
+
+def check_validation(values: Mapping[str, Any]) -> None:
+    """Validate a user's untrained model, so that a run without a result ends before it trains."""
+    if is_built_in(values):
+        return
+    # A metric may need more than the first batches, so only the whole validation can refuse.
+    with contextlib.suppress(Exception):
+        trial = task_validation(values)
+        trial.limit_batches = TRIAL_BATCHES
+        loss_name(trial.metrics(), values["task"])
+        return
+    try:
+        loss_name(task_validation(values).metrics(), values["task"])
+    except MisconfigurationException as error:
+        raise SettingError(f"the task cannot validate the global model: {error}") from error
+
+
+def _slot(learner: str) -> int:
+    return int(learner) if learner.isdecimal() else 0
+
+
+def _check_trainer(
+    arguments: Mapping[str, Any], module: pl.LightningModule, trains_here: bool
+) -> None:
+    """A login node or the syncer's machine has not the learners' hardware, and does not need it."""
+    for name in sorted(arguments.keys() & SET_BY_THE_LAUNCHER.keys()):
+        if (name, arguments[name]) == ("num_nodes", 1):  # Lightning's default
+            continue
+        fix = f"Remove it, and use {SET_BY_THE_LAUNCHER[name]}."
+        raise refuse(f"trainer.{name}", arguments[name], "none, since the launcher sets it", fix)
+    built = trainer_arguments(arguments, module)
+    quiet = logging.getLogger("lightning.pytorch.utilities.rank_zero")
+    level = quiet.level
+    quiet.setLevel(logging.ERROR)
+    here = {"accelerator": accelerator_here(arguments.get("accelerator", "auto"))}
+    if not trains_here:
+        here = {"accelerator": "cpu", "precision": "32-true"}  # `check_trainer` has seen both
+    try:
+        pl.Trainer(**{**built, **here}, devices=1, logger=False)
+    except Exception as error:  # Lightning's own kinds share no base class
+        raise SettingError(
+            f"trainer is {dict(arguments)}, refused by Lightning: {error}"
+        ) from error
+    finally:
+        quiet.setLevel(level)
+
+
+def prepare_task(values: Mapping[str, Any], data: pl.LightningDataModule, folder: Path) -> None:
+    """Make the run's data, and that of this machine's learners with files of their own.
+
+    Args:
+        data: of `check_task`.
+        folder: of the run; it gets the account of what is read and what is left out.
+    """
+    experiment = read_struct(Experiment, values)
+    prepared, files = [data], [data_files(values)]
+    for learner in map(str, experiment.learner.overrides or {}):
+        own = learner_values(values, learner)
+        if experiment.launcher.is_local and data_files(own) not in files:
+            share = data_share(values, learner, _slot(learner), experiment.num_data_slots)
+            prepared.append(build_data(own, *share))
+            files.append(data_files(own))
+    for number, one in enumerate(prepared):
+        one.prepare_data()
+        if callable(account := getattr(one, "account", None)):
+            account().write(folder / f"{ACCOUNT}{f'-{number}' if number else ''}.json")
+    if experiment.launcher.is_local and experiment.launcher.resume is None:
+        check_validation(values)  # a login node may be too small for it
+
+
+def count_parameters(values: Mapping[str, Any]) -> tuple[int, int]:
+    """Count the task's trained and frozen parameters; 0 where only a Trainer makes its layers."""
+    module = build_module(values)
+    getattr(module, "configure_shapes", lambda: None)()
+    known = [one for one in module.parameters() if not is_lazy(one)]
+    trained = sum(one.numel() for one in known if one.requires_grad)
+    return trained, sum(one.numel() for one in known) - trained
+
+
+def main() -> int:
+    """Check and prepare the run of a `config.yaml`; exit code 2 for a wrong setting."""
+    values = yaml.safe_load(Path(sys.argv[1]).read_text())
+    mask_output(values)
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    try:
+        experiment = read_struct(Experiment, values)
+        data = check_task(values, experiment.num_data_slots)
+        parameters, frozen = experiment.launcher.parameters or 0, 0
+        with contextlib.suppress(SettingError):  # only the sites may know; then a learner tells
+            if not parameters:
+                parameters, frozen = count_parameters(values)
+        print(json.dumps({PARAMETERS: parameters, FROZEN: frozen}), flush=True)
+        if AFTER_STDIN in sys.argv:
+            sys.stdin.read()
+        prepare_task(values, data, Path(sys.argv[1]).parent)
+    except Exception as error:
+        if (said := wrong_setting(error)) is None:
+            return report_error(error)
+        print(json.dumps({REFUSED: said}), flush=True)
+        return ExitCode.WRONG_SETTING
+    return 0
+
+
+# -------------------------------------------------------------------------------------------------
+# A trained model, from a run folder or from a file of it.
+
+
+LIGHTNING = "learners/0/checkpoints"  # of a data-parallel run: Lightning's own
+PARENTS = 4  # folders above a file in which its run's configuration is looked for
+
+
+@dataclass(frozen=True, slots=True)
+class Trained:
+    """A module with trained values.
+
+    Args:
+        file: that the values are from.
+        values: the run's resolved configuration.
+    """
+
+    module: pl.LightningModule
+    file: Path
+    values: dict[str, Any]
+
+    def validate(self) -> dict[str, float]:
+        """What the task's own validation logs, on the run's validation data."""
+        if not is_built_in(self.values):  # its `setup` may draw the split, so it begins anew
+            return task_validation(self.values).metrics(self._copy_into)
+        data = build_data(self.values)
+        return dict(
+            validation_trainer(self.values).validate(self.module, datamodule=data, verbose=False)[0]
+        )
+
+    def _copy_into(self, module: pl.LightningModule) -> None:
+        state = self.module.state_dict()
+        extra = {name: state.pop(name) for name in list(state) if name.endswith("_extra_state")}
+        tensors = [name for name in state if torch.is_tensor(state[name])]
+        load_theta(module, {canonical_name(name): state[name] for name in tensors})
+        if extra:
+            module.load_state_dict(extra, strict=False)
+
+
+def load_trained(path: Path, run: Path | None = None) -> Trained:
+    """The model of a run folder (its newest checkpoint), or of one file: a syncer's checkpoint, a
+    Lightning checkpoint, or what `dd-lightning export` wrote.
+
+    Args:
+        run: folder of the run; None: that of the file, or one above it.
+
+    Raises:
+        ValueError: no such file, no configuration for it, or another module's.
+    """
+    if not path.exists():
+        raise SettingError(f"{path} does not exist; allowed: a run folder, or a model's file.")
+    folder = run or (path if path.is_dir() else _run_of(path))
+    if not (folder / CONFIG).is_file():
+        raise SettingError(
+            f"{folder} has no {CONFIG}; allowed: a run folder of `dd-lightning launch`."
+        )
+    values = read_stored(folder / CONFIG)
+    if path.is_dir() and any(map(list_checkpoints, syncer_folders(path))):
+        theta = put_together([read_checkpoint(file) for file in common_files(path)])
+        return _loaded(values, theta.path, lambda module: _load_checkpoint(module, theta))
+    file = _newest_file(path) if path.is_dir() else path
+    return _loaded(values, file, lambda module: _load(module, file, as_scored=path.is_dir()))
+
+
+def _loaded(values: dict[str, Any], file: Path, load: Load) -> Trained:
+    trained = untrained(values, file)
+    try:
+        load(trained.module)
+    except SettingError:
+        if is_built_in(values) or not is_overridden("setup", trained.module):
+            raise
+        validation = task_validation(values)  # its layers may need the data and a Trainer
+        validation.metrics(load)
+        return Trained(validation.module.train(False), file, values)
+    return trained
+
+
+def untrained(values: dict[str, Any], file: Path) -> Trained:
+    """The run's model as it began, for comparison."""
+    pl.seed_everything(values["seed"], workers=True, verbose=False)
+    module = build_module(values)
+    if next(module.parameters(), None) is None:  # it makes its networks only now
+        module.configure_model()
+    return Trained(module.train(False), file, values)
+
+
+def _run_of(file: Path) -> Path:
+    for folder in list(file.absolute().parents)[:PARENTS]:
+        if (folder / CONFIG).is_file():
+            return folder
+    raise SettingError(
+        f"no {CONFIG} in the folder of {file} or above it; give --run, the folder of the run that "
+        "it is from."
+    )
+
+
+def _newest_file(run: Path) -> Path:
+    newest = max((run / LIGHTNING).glob("step-*.ckpt"), default=None)
+    if newest is None:
+        raise SettingError(
+            f"{run} has no checkpoint in syncer or {LIGHTNING}: has the run written one?"
+        )
+    return newest
+
+
+def _load(module: pl.LightningModule, file: Path, as_scored: bool) -> None:
+    """Load the file's values into the module, whatever kind of file it is.
+
+    Args:
+        as_scored: take the weights that a run scores, and not the average of `WeightAveraging`.
+    """
+    found = read_weights(file, "model")
+    if STATE_KEY in found:
+        _load_checkpoint(module, put_together([read_checkpoint(file)]))
+        return
+    state = found.get("state_dict", found)
+    _load_state(module, found.get("current_model_state", state) if as_scored else state, file)
+
+
+def _load_checkpoint(module: pl.LightningModule, theta: SyncerCheckpoint) -> None:
+    state = TrainedState.of(theta)
+    state.into_module(module)
+    if missing := state.describe_missing():
+        raise SettingError(
+            f"Nothing is scored, because the model would lack {missing}. Evaluate the file that "
+            "`dd-lightning export RUN --learner FILE` makes with a learner's checkpoint."
+        )
+
+
+def _load_state(module: pl.LightningModule, state: dict[str, Any], file: Path) -> None:
+    try:
+        module.load_state_dict(state)
+    except RuntimeError as error:
+        raise SettingError(
+            f"{file} does not fit the run's module {type(module).__name__}: {error}"
+        ) from error
+
+
+if __name__ == "__main__":
+    sys.exit(main())

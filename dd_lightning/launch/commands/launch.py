@@ -1,0 +1,436 @@
+"""`dd-lightning launch`: one experiment, or a sweep of them (-m).
+
+A Hydra job checks its settings, plays one run in Hydra's job folder and returns its objective, so
+every sweeper works. Exit codes: 0; 1: the run failed; 2: a wrong setting (one line, and a traceback
+only with HYDRA_FULL_ERROR=1); 130: interrupted.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any
+
+import hydra
+import yaml
+from hydra.core.hydra_config import HydraConfig
+from hydra.errors import HydraException
+from hydra.types import RunMode
+from omegaconf import DictConfig
+from omegaconf.errors import (
+    OmegaConfBaseException,
+)
+
+from dd_lightning.errors import (
+    ExitCode,
+    OutageError,
+    SettingError,
+    refused_by_disk,
+    wants_traceback,
+)
+from dd_lightning.experiment.run_files import claim_folder
+from dd_lightning.experiment.settings.command_line import (
+    check_command_line,
+    check_learners,
+    check_run_folder,
+    with_open_keys,
+)
+from dd_lightning.experiment.settings.hydra_files import (
+    lazy_help_allowed,
+    mask_hydra_records,
+    use_our_yaml_reader,
+)
+from dd_lightning.experiment.settings.library_logs import quiet_libraries
+from dd_lightning.experiment.settings.refusals import check_flags, check_headers, one_line
+from dd_lightning.experiment.settings.site_ranks import values_of, with_kept_ranks
+from dd_lightning.experiment.settings.site_settings import SITES, with_sites
+from dd_lightning.experiment.settings.tree import (
+    Settings,
+    check_settings,
+    is_data_parallel,
+    name_aim_experiment,
+    with_order,
+)
+from dd_lightning.extras import missing_extra
+from dd_lightning.host.processes import leave_at_once
+from dd_lightning.lab.commands.shared_flags import as_settings
+from dd_lightning.lab.report.aim_view import with_choices
+from dd_lightning.lab.report.code_versions import record_code
+from dd_lightning.lab.report.measures import JOB, StudyPlan, check_objective, objective_of
+from dd_lightning.lab.report.stored_settings import only_draws
+from dd_lightning.launch import sweep
+from dd_lightning.launch.clusters.cluster import RUNNING, engine_of, submit_run, watch_run
+from dd_lightning.launch.clusters.engine import NoAnswer
+from dd_lightning.launch.jobs.devices import take_gpu_for_job
+from dd_lightning.launch.jobs.starter import CONFIG, ChildFailed, close_fork_server
+from dd_lightning.launch.jobs.syncers import make_folders
+from dd_lightning.launch.resuming.extension import (
+    changes_in,
+    refuse_unknown,
+    store_changes,
+    take_changes,
+    without_effect,
+)
+from dd_lightning.launch.resuming.own_code import MOST_MODULES, own_code, partly_read
+from dd_lightning.launch.resuming.resumed_changes import (
+    check_changed_task,
+    completed,
+    differences,
+    record,
+)
+from dd_lightning.launch.resuming.takeover import follow_mirror, provide_key, take_over
+from dd_lightning.launch.run import Outcome, run_locally
+from dd_lightning.launch.sweep import read_run
+from dd_lightning.launch.view import (
+    SHOWS_DETAILS,
+    View,
+    last_line,
+    next_lines,
+    open_view,
+    result_lines,
+)
+from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.records.loggers import archive_aim_run
+from dd_lightning.records.tape import TAPE
+from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.overrides import setting_as_typed
+from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.syncer.folder import RunLock
+
+FULL_ERROR = "HYDRA_FULL_ERROR"
+DRAWS_SIMULATION = ContextVar("draws_simulation", default=True)  # its figures and its report
+WRONG_SETTINGS = (SettingError, HydraException, OmegaConfBaseException, yaml.YAMLError)
+
+
+class RunFailed(RuntimeError):
+    """A process of the run failed, or the cluster did not answer."""
+
+
+# -------------------------------------------------------------------------------------------------
+# The command.
+
+
+def main(argv: list[str] | None = None) -> None:
+    """Run Hydra with these arguments (None: the process's own); SystemExit unless all went well."""
+    if argv is not None:
+        sys.argv = ["dd-lightning launch", *argv]
+    mask_output(sys.argv[1:])
+    warnings.filterwarnings("ignore", ".*LeafSpec")  # torch says it of Lightning, in every job
+    use_our_yaml_reader()
+    SHOWS_DETAILS.set("--details" in sys.argv)
+    sys.argv[1:] = allow_engine_options(word for word in sys.argv[1:] if word != "--details")
+    shows_all = wants_traceback()
+    try:
+        sys.argv[1:] = as_settings(sys.argv[1:])
+        check_flags(sys.argv[1:])
+        check_command_line(sys.argv[1:])
+        with errors_raised(), lazy_help_allowed():
+            _job()
+    except KeyboardInterrupt:
+        close_fork_server()
+        leave_at_once(ExitCode.INTERRUPTED)  # the user is waiting
+    except (PastHydra, RunFailed, NoAnswer, OutageError, *WRONG_SETTINGS) as error:
+        told = error.__cause__ if isinstance(error, PastHydra) else error
+        if shows_all:
+            raise told from None
+        print(one_line(told), file=sys.stderr, flush=True)
+        raise SystemExit(
+            ExitCode.WRONG_SETTING if isinstance(told, WRONG_SETTINGS) else ExitCode.FAILED
+        ) from None
+    finally:
+        close_fork_server()
+
+
+@contextmanager
+def errors_raised() -> Iterator[None]:
+    """In the block Hydra hands errors to its caller instead of printing them."""
+    before, os.environ[FULL_ERROR] = os.environ.get(FULL_ERROR), "1"
+    try:
+        yield
+    finally:
+        os.environ.pop(FULL_ERROR, None)
+        if before is not None:
+            os.environ[FULL_ERROR] = before
+
+
+def allow_engine_options(words: Iterable[str]) -> list[str]:
+    """The command line, with those options marked that no configuration lists: the own ones of a
+    cluster's engine, the syncer's, and `study.*`."""
+    return [
+        f"++{word}" if only_draws(word.split("=")[0]) else word for word in with_open_keys(words)
+    ]
+
+
+@hydra.main(version_base="1.3", config_path="pkg://dd_lightning.conf", config_name="config")
+def _job(config: DictConfig) -> Any:
+    try:
+        return run_experiment(config)
+    except (SettingError, OmegaConfBaseException, OutageError, RunFailed, NoAnswer) as error:
+        if HydraConfig.get().mode != RunMode.RUN:
+            raise  # to the sweeper; here Hydra's line says which job it was
+        raise PastHydra from error
+    except Exception as error:
+        if HydraConfig.get().mode == RunMode.RUN and (refused := refused_by_disk(error)):
+            raise PastHydra from refused
+        if (said := missing_extra(error)) is None:
+            raise
+        if HydraConfig.get().mode != RunMode.RUN:
+            raise SettingError(said) from error
+        raise PastHydra from SettingError(said)
+
+
+class PastHydra(BaseException):
+    """Carries its cause past Hydra, which would add lines of its own to the message."""
+
+
+# -------------------------------------------------------------------------------------------------
+# One job.
+
+
+def run_experiment(config: DictConfig) -> Any:
+    """Check the settings, run, and return the objective (default: the final validation loss).
+
+    A job of a sweep that has finished already is not run again: its objective is returned.
+
+    Raises:
+        ValueError: a wrong setting; nothing was started.
+        RunFailed: a process of the run failed.
+        KeyboardInterrupt: the run was interrupted, and has ended in order.
+    """
+    mask_hydra_records()
+    quiet_libraries()
+    hydra_config = HydraConfig.get()
+    folder = Path(hydra_config.runtime.output_dir)
+    check_headers(config, hydra_config.runtime.choices)
+    values = values_of(config, throw_on_missing=True)
+    learners, values = values["learners"], with_sites(values, hydra_config.overrides.task)
+    mask_output(values)
+    check_learners(learners, values["learners"], hydra_config.overrides.task)
+    as_given = values  # by which a sweep knows its job
+    if _is_given_in_epochs(values):
+        from dd_lightning.experiment.training.epochs import steps_of_epochs  # imports Lightning
+
+        # The task's settings may refer to this number, so all are resolved again.
+        config.trainer.max_steps = steps_of_epochs(values)
+        values = values_of(config)
+    if hydra_config.mode != RunMode.MULTIRUN:
+        check_run_folder("hydra.run.dir", hydra_config.run.dir)
+        return _watch(folder, values) if _is_on_cluster(folder, values) else _play(folder, values)
+    check_run_folder("hydra.sweep.dir", hydra_config.sweep.dir)
+    with (
+        sweep.ends_with_sweep() if _is_worker() else nullcontext(),
+        sweep.own_folder(folder, as_given, hydra_config.overrides.task),
+    ):
+        try:
+            return _play_job(folder, sweep.as_job(values, hydra_config.overrides.task))
+        except KeyboardInterrupt:
+            if values["mode"] == "simulate" and sweep.read_status(folder) != "finished":
+                archive_aim_run(folder, values["logger"] or {})  # it cannot be resumed
+            where = setting_as_typed("hydra.sweep.dir", str(hydra_config.sweep.dir))
+            print(f"to continue: the same command with {where}", flush=True)
+            raise
+
+
+def _is_given_in_epochs(values: dict[str, Any]) -> bool:
+    trainer = values.get("trainer")
+    if not isinstance(trainer, dict) or trainer.get("max_steps") != -1:
+        return False
+    epochs = trainer.get("max_epochs")
+    return isinstance(epochs, int) and epochs > 0 and "script" not in values["task"]
+
+
+def _is_worker() -> bool:
+    """Whether joblib plays this job, perhaps beside others that share the terminal."""
+    own = HydraConfig.get()
+    return own.mode == RunMode.MULTIRUN and "joblib" in own.launcher._target_
+
+
+def _play_job(folder: Path, values: dict[str, Any]) -> Any:
+    """A job of a sweep, unless it has finished."""
+    # The cluster is asked before the summary is read: a run that ends between the two has finished.
+    is_on_cluster = sweep.read_status(folder) != "finished" and _is_on_cluster(folder, values)
+    status = sweep.read_status(folder)
+    if status == "finished":
+        plan = read_struct(StudyPlan, values.get("study"), "study.")
+        check_objective(values["objective"], plan)
+        found = objective_of(folder, values)
+        sweep.store_plan(folder, values.get("study"))
+        print(f"skipped: {folder} has finished; objective {found}", flush=True)
+        return found
+    if is_on_cluster:
+        return _watch(folder, values)
+    has_begun = (folder / TAPE).exists()
+    has_checkpoint = any((folder / "syncer").glob("*.ckpt"))
+    goes_on = values["launcher"].get("resume") is not None and has_begun and has_checkpoint
+    if not goes_on:
+        if has_begun:
+            said = f"earlier start {status or 'cut short'}: anew in {folder}"
+            print(said, flush=True)
+        archive_aim_run(folder, _of_folder(folder, values).get("logger") or {})
+        sweep.empty_folder(folder)
+        values = values | {"launcher": values["launcher"] | {"resume": None}}
+    if isinstance(mirror := values["launcher"].get("mirror"), str):
+        before = _of_folder(folder, values)["launcher"].get("mirror") if goes_on else None
+        mirror = sweep.job_mirror(mirror, folder, before)
+        values = values | {"launcher": values["launcher"] | {"mirror": mirror}}
+    return _play(folder, values)
+
+
+def _play(folder: Path, values: dict[str, Any]) -> Any:
+    """Start or resume the run in `folder`; returns as `_conclude`."""
+    settings = _settings_of(folder, values)
+    code = own_code(settings.values)
+    for package in partly_read(code):
+        note = f"note: edits of {package} are noticed only in its nearest {MOST_MODULES} modules."
+        print(note, file=sys.stderr)
+    record_code(folder, code, is_resumed=settings.resume is not None)
+    try:
+        outcome = _execute(settings, folder)
+    except ChildFailed as error:  # before anything runs: its data could not be made
+        print(error, flush=True)
+        outcome = Outcome("failed", [str(error)])
+    return _conclude(outcome, folder, settings.values)
+
+
+def _watch(folder: Path, values: dict[str, Any]) -> Any:
+    """Follow the run that an earlier launcher has left on a cluster; returns as `_conclude`."""
+    wait, stored = bool(values["launcher"].get("wait", True)), _of_folder(folder, values)
+    outcome = watch_run(engine_of(stored, folder), folder, open_view(folder), wait)
+    return _conclude(outcome, folder, stored)
+
+
+def _conclude(outcome: Outcome, folder: Path, values: dict[str, Any]) -> Any:
+    """Print the last lines; the run's objective, or None where it goes on without us."""
+    lines = [] if outcome.status in (RUNNING, "failed") else result_lines(folder)
+    if outcome.status != RUNNING and not (folder / JOB).exists():  # a sweep says it for all jobs
+        lines += next_lines(folder, outcome.status, values)
+    planned = list(values.get("launcher", {}).get("sites") or ())[: values.get("learners")]
+    if outcome.status == "finished" and outcome.problems and not planned:
+        planned = [str(index) for index in range(values.get("learners") or 0)]
+    print(*lines, last_line(folder, outcome.status, planned), sep="\n", flush=True)
+    if outcome.status == RUNNING:
+        return None
+    if outcome.status == "interrupted" or outcome.was_told_to_end:
+        raise KeyboardInterrupt
+    if outcome.status == "failed" or outcome.problems:
+        # A crash, which comes with the end of a log, may be noticed after its consequences.
+        crashes = [problem for problem in outcome.problems if "; end of " in problem]
+        reason = (crashes or outcome.problems)[0].partition("; end of ")[0]
+        how = "finished, but with a problem" if outcome.status == "finished" else "failed"
+        raise RunFailed(f"the run in {folder} {how}: {reason}")
+    return objective_of(folder, values)
+
+
+def _is_on_cluster(folder: Path, values: dict[str, Any]) -> bool:
+    """Whether a cluster's engine has the run. Raises RunFailed where it does not say."""
+    values = _of_folder(folder, values)  # a run is where it was started, whatever is asked now
+    if is_data_parallel(values) or values["launcher"].get("name") in ("local", SITES):
+        return False
+    try:
+        return bool(engine_of(values, folder).states())
+    except NoAnswer as error:
+        raise RunFailed(
+            f"{error}, so the run in {folder} may be alive: nothing was removed or submitted. "
+            "Give the same command again when it answers."
+        ) from error
+
+
+def _of_folder(folder: Path, values: dict[str, Any]) -> dict[str, Any]:
+    """The configuration of the run that was started in `folder`, if one was; else `values`."""
+    stored = read_stored(folder / CONFIG) if (folder / CONFIG).is_file() else None
+    return stored if isinstance(stored, dict) and "launcher" in stored else values
+
+
+def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
+    """Checked; those of the run in `folder` where that is continued."""
+    overrides = HydraConfig.get().overrides.task
+    given, changes = values, changes_in(overrides, values)
+    mirror, key = (values["launcher"].get(name) for name in ("mirror", "recovery_key"))
+    if (resume := values["launcher"].get("resume")) is not None:
+        take_changes(folder)
+        if mirror is not None and not sweep.holds_run(folder):
+            claim_folder(folder)
+            take_over(folder, str(mirror), key, print)
+        elif (
+            sweep.holds_run(folder) and (stored := _of_folder(folder, values))["mode"] != "simulate"
+        ):
+            url = changes.get("launcher.mirror", stored["launcher"].get("mirror"))
+            if url is not None:
+                follow_mirror(folder, str(url), key, print)
+        stored = _of_folder(folder, values)
+        mask_output(stored)
+        if sweep.holds_run(folder):
+            changes = with_kept_ranks(folder, stored, completed(stored, changes))
+        values = read_run(folder, resume, changes)
+        mask_output(values)
+        refuse_unknown(overrides, given, values)
+        for sentence in without_effect(overrides, given, values):
+            print(f"warning: {sentence}", file=sys.stderr, flush=True)
+    else:
+        experiment = HydraConfig.get().runtime.choices.get("experiment")
+        values = with_order(name_aim_experiment(values, experiment), "mixed")
+        values = with_choices(values, HydraConfig.get().runtime.choices, own_code(values))
+    settings = check_settings(values)
+    if settings.resume is None and (folder / TAPE).exists():
+        allowed = "another one (hydra.run.dir, or --folder of `dd-lightning run`)"
+        if settings.experiment.mode != "simulate":  # a simulation cannot be resumed
+            allowed += ", or launcher.resume=last to go on with that run"
+        raise SettingError(
+            f"the run's folder is {str(folder)!r}, which holds a run already; allowed: {allowed}."
+        )
+    claim_folder(folder)
+    if settings.resume is not None and settings.experiment.mode != "simulate":
+        make_folders(folder, settings.experiment.syncers)
+        changed = differences(stored, settings, changes)
+        check_changed_task(settings, changed)
+        RunLock(folder / "syncer", claim=False).release()  # a live run keeps its settings
+        store_changes(settings, folder, changes)
+        for line in record(folder, settings, changed):
+            print(line, flush=True)
+    if settings.launcher.mirror is not None and settings.experiment.mode != "simulate":
+        for line in provide_key(folder, settings.launcher.mirror, key):
+            print(line, flush=True)
+    if not is_data_parallel(values):
+        for sentence in settings.syncer.cautions():
+            print(f"warning: {sentence}", file=sys.stderr, flush=True)
+    return settings
+
+
+def _execute(settings: Settings, folder: Path) -> Outcome:
+    """In processes, which have torch and Lightning imported for them, or simulated in this one."""
+    view = View(folder) if _is_worker() else open_view(folder)
+    view.told.update(settings.syncer.cautions())  # the syncer says them again
+    if settings.launcher.sites:
+        from dd_lightning.launch.sites.home import run_at_sites
+
+        return run_at_sites(settings, folder, view)
+    if settings.launcher.is_cluster:
+        engine = engine_of(settings.values, folder)
+        submit_run(engine, settings, folder)
+        return watch_run(engine, folder, view, settings.launcher.wait)
+    if settings.experiment.mode != "simulate":
+        return run_locally(settings, folder, view)
+    if HydraConfig.get().mode == RunMode.MULTIRUN:
+        about_gpu = take_gpu_for_job(settings, Path(HydraConfig.get().sweep.dir), _is_worker())
+        if about_gpu:
+            print(about_gpu, flush=True)
+    import torch
+
+    from dd_lightning.experiment.training.task import check_task
+    from dd_lightning.lab.simulate.data_parallel import DataParallelRun
+    from dd_lightning.lab.simulate.run import SimulatedRun
+
+    # sums depend on the number of threads: the same on every machine
+    torch.set_num_threads(settings.launcher.threads_per_process)
+    data = check_task(settings.values, settings.syncer.num_data_slots)
+    kind = DataParallelRun if is_data_parallel(settings.values) else SimulatedRun
+    return kind(settings, folder, data, view, draw=DRAWS_SIMULATION.get()).execute()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,30 @@
+"""The command and the environment of a learner, the same for every launcher and for sites."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from dd_lightning.experiment.settings.tree import Experiment
+from dd_lightning.launch.jobs.forks import PYTHON
+from dd_lightning.scheduler import RUN_CONFIG
+
+
+def learner_command(
+    experiment: Experiment, config: Path, *flags: str
+) -> tuple[list[str], dict[str, str]]:
+    """Return the command that every rank of a learner runs, and the variables that it needs.
+
+    Args:
+        config: the run's `config.yaml` on the learner's machine.
+        flags: extra arguments for a task's learner. A user's script gets only its own arguments.
+    """
+    if not experiment.is_script:
+        return [*PYTHON, "-m", "dd_lightning.experiment.training.learner", str(config), *flags], {}
+    script = experiment.task["script"]
+    arguments = experiment.task.get("arguments", ())
+    return [*PYTHON, script, *map(str, arguments)], {RUN_CONFIG: str(config.absolute())}
+
+
+def learner_identity(syncer: str, learner: str, key: Path | None) -> dict[str, str]:
+    """Return the variables that tell a process its syncer, which learner it is, and its key."""
+    return {"DD_SYNCER": syncer, "DD_LEARNER": learner} | ({"DD_KEY": str(key)} if key else {})

@@ -1,0 +1,162 @@
+"""The file from which `dd-lightning join` runs a further syncer on another machine.
+
+Such a syncer needs only the syncers' key and its number. The first syncer tells it all else, and
+keeps its part of each checkpoint.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from dd_lightning.errors import ExitCode, SettingError
+from dd_lightning.experiment.settings.tree import Settings
+from dd_lightning.host.processes import Child, Interrupt, scrubbed_environment
+from dd_lightning.launch.jobs.restarts import RESTART, Restarts
+from dd_lightning.launch.jobs.syncers import KEYS, SYNCER_CONFIG
+from dd_lightning.launch.sites.site_file import FOLDER, write_private
+from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.settings.yaml_files import read_checked
+from dd_lightning.transport.addresses import Address, Ports, is_loopback, parse_address, part_folder
+from dd_lightning.transport.keys import (
+    ALLOWED_FILE,
+    SYNCER,
+    SYNCER_FILE,
+    fingerprint,
+    load_syncer_keys,
+    make_private_folder,
+)
+from dd_lightning.version import __version__
+
+FORMAT = 1
+WATCH_S = 0.1
+HEAD = """\
+# SECRET: the key of the syncers of a dd_lightning run. Copy it to this syncer's machine alone, by a
+# way you trust, and keep it readable by its user only (chmod 600). There: dd-lightning join FILE
+"""
+
+
+class SyncerFile(msgspec.Struct, frozen=True, kw_only=True):
+    """The file's contents; the fields from `kind` to `secret` are a syncer's key file."""
+
+    format: int = FORMAT
+    version: str = __version__
+    kind: str
+    public: str
+    secret: str
+    index: int
+    count: int
+    address: str  # at which the sites and the first syncer reach it
+    max_restarts: int | str
+    restart_after_s: float
+    settings: dict[str, Any]  # as in the run's syncer.yaml
+
+    @property
+    def name(self) -> str:
+        """What messages call it."""
+        return f"syncer {self.index}"
+
+
+def is_syncer_file(path: Path) -> bool:
+    """Return whether `join` was given a syncer's file, and not a site's. Raises SettingError."""
+    values = read_checked(path)
+    return isinstance(values, dict) and values.get("kind") == SYNCER and "index" in values
+
+
+def write_syncer_files(run: Path, settings: Settings) -> list[str]:
+    """Write a file for each syncer in `launcher.other_syncers`. Return what to tell the user."""
+    launcher = settings.launcher
+    count = settings.experiment.syncers
+    lines = []
+    for index, address in enumerate(launcher.other_syncers or (), 1):
+        folder = part_folder(run, index, count) / "syncer"
+        folder.mkdir(parents=True, exist_ok=True)
+        Ports(address).write(folder)  # where the first syncer and the sites' files look it up
+        keys = load_syncer_keys(run / KEYS / SYNCER_FILE, run / KEYS / ALLOWED_FILE)
+        file = SyncerFile(
+            kind=SYNCER,
+            public=keys.public.decode(),
+            secret=keys.secret.decode(),
+            index=index,
+            count=count,
+            address=address,
+            max_restarts=settings.max_restarts,
+            restart_after_s=settings.restart_after_s,
+            settings=read_checked(run / SYNCER_CONFIG),
+        )
+        make_private_folder(run / FOLDER)
+        path = run / FOLDER / f"syncer-{index}.key"
+        write_private(path, msgspec.to_builtins(file), HEAD)
+        lines.append(
+            f"{file.name}: copy {path} to {parse_address(address).host} and run `dd-lightning join "
+            f"{path.name}` there"
+        )
+    return lines
+
+
+def run_syncer(path: Path, parent: Path, settings: Sequence[str], once: bool) -> int:
+    """Run the syncer of a file, and restart it when it crashes. Return its last exit code.
+
+    Args:
+        parent: the folder below which it keeps its files.
+        settings: `KEY=VALUE` of `dd-lightning syncer`, or `listen=tcp://HOST:PORT`.
+    """
+    values = read_checked(path)
+    if values.get("version") != __version__:
+        raise SettingError(
+            f"{path} is of a run with dd-lightning {values.get('version')}, and this machine has "
+            f"{__version__}; allowed: the same version at all syncers."
+        )
+    file = read_struct(SyncerFile, values)
+    folder = parent / f"syncer-{file.index}-{fingerprint(file.public.encode())[:8]}"
+    command = _command(file, path, folder, settings)
+    restarts = Restarts(file.max_restarts, file.restart_after_s)  # type: ignore[arg-type]
+    with Interrupt() as interrupt:
+        while True:
+            child = Child(file.name, command, folder / "syncer.log", scrubbed_environment(1))
+            code = _wait(child, interrupt)
+            decision = restarts.after(code, had_started=child.said("listening") is not None)
+            ending = child.description() + (f" ({child.reason()})" if code > 0 else "")
+            if interrupt.requested or once or decision.what != RESTART:
+                print(ending, flush=True)
+                return code if code >= 0 else ExitCode.FAILED
+            print(f"{ending}; it is started again", flush=True)
+            time.sleep(decision.pause_s)
+
+
+def _command(file: SyncerFile, path: Path, folder: Path, settings: Sequence[str]) -> list[str]:
+    """Write what the syncer reads, and return its command line."""
+    make_private_folder(folder)
+    write_private(folder / SYNCER_CONFIG, file.settings)
+    write_private(folder / ALLOWED_FILE, {"allowed": {}})  # it gets the first syncer's list
+    dialled = parse_address(file.address)
+    everywhere = "::" if ":" in dialled.host else "0.0.0.0"  # its address may be that of a NAT
+    listen = str(dialled if is_loopback(dialled.host) else Address(everywhere, dialled.port))
+    words = [f"--{word}" if word.startswith("listen=") else word for word in settings]
+    return [
+        *(sys.executable, "-m", "dd_lightning.cli", "syncer"),
+        *("--shard", f"{file.index}/{file.count}", "--listen", listen, "--run-dir", str(folder)),
+        *("--key", str(path), "--allow", str(folder / ALLOWED_FILE)),
+        *("--config", str(folder / SYNCER_CONFIG), *words),
+    ]
+
+
+def _wait(child: Child, interrupt: Interrupt) -> int:
+    """Return the exit code. A signal ends only this syncer, once the run is saved."""
+    was_told = has_listened = False
+    try:
+        while (code := child.wait(WATCH_S)) is None:
+            if not has_listened and (address := child.said("listening")):
+                has_listened = True
+                print(f"{child.name} listens at {address}; its log is {child.log}", flush=True)
+            if interrupt.requested and not was_told:
+                was_told = True
+                child.terminate()
+        return code
+    finally:
+        child.kill()

@@ -1,0 +1,38 @@
+"""The table of who may change a setting."""
+
+import pytest
+
+from dd_lightning.experiment.settings.permissions import PERMISSIONS, May, permissions_of
+from dd_lightning.experiment.settings.site_settings import Site
+from dd_lightning.experiment.settings.syncer_settings import ALIASES
+
+pytestmark = pytest.mark.unit
+
+
+def test_no_row_is_hidden_by_an_earlier_one():
+    assert {key: permissions_of(key.replace("*", "x")) for key in PERMISSIONS} == PERMISSIONS
+
+
+def test_every_key_of_a_site_and_every_alias_of_the_syncer_has_a_row():
+    assert {*Site.__struct_fields__, *ALIASES.values()} <= PERMISSIONS.keys()
+
+
+@pytest.mark.parametrize(
+    ("key", "resume", "resume_site", "join", "send"),
+    [
+        ("task.module.optimizer.beta1", True, True, True, True),
+        ("task.module.optimizer.kind", False, False, True, False),
+        ("task.module.optimizer._target_", False, False, True, False),
+        ("task.data.train.path", False, False, True, False),
+        ("algorithm.outer.lr", True, False, False, True),
+        ("algorithm.fragments", False, False, False, True),
+        ("launcher.syncer.time", True, False, False, False),
+        ("launcher.learner.nodes", False, False, False, False),
+        ("seed", False, False, False, False),
+        ("slurm.nodes", False, True, True, False),
+        ("ssh", False, True, False, False),
+    ],
+)
+def test_who_may_change_a_setting(key, resume, resume_site, join, send):
+    ways = (May.RESUME, May.RESUME_SITE, May.JOIN, May.SEND)
+    assert [way in permissions_of(key) for way in ways] == [resume, resume_site, join, send]
