@@ -117,7 +117,7 @@ def main(argv: list[str] | None = None) -> int:
         show_own_warnings_plainly()
     try:
         if name not in COMMANDS:
-            from dd_lightning.protocol.read_settings import did_you_mean
+            from dd_lightning.settings.reading import did_you_mean
 
             check_choice("command", name, COMMANDS, did_you_mean(name, COMMANDS).strip())
         if sys.platform == "win32":

@@ -11,7 +11,7 @@ from typing import Any
 
 import lightning.pytorch as pl
 
-from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.network.proxy import ShapingProxy
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.transport.addresses import Ports, parse_address

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.simulate.network import Session, VirtualNetwork, VirtualSyncerChannel
 from dd_lightning.lab.simulate.time import VirtualTime
 from dd_lightning.learner.comm import Bounds

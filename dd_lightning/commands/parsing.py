@@ -7,7 +7,7 @@ import re
 from typing import Any, NoReturn
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol.read_settings import did_you_mean
+from dd_lightning.settings.reading import did_you_mean
 
 EXPONENTS = {"K": 3, "M": 6, "B": 9, "T": 12}
 

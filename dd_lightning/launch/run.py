@@ -21,6 +21,7 @@ from typing import Any, Protocol
 
 from dd_lightning.errors import NO_QUORUM, UNSAVED
 from dd_lightning.experiment.settings.tree import Settings
+from dd_lightning.experiment.training.faults.orders import pause, resume
 from dd_lightning.host.processes import (
     AT_SECOND_CTRL_C,
     Child,
@@ -30,7 +31,6 @@ from dd_lightning.host.processes import (
     kill_learners,
 )
 from dd_lightning.lab.chaos.injector import RunChaos, SmallDisk
-from dd_lightning.lab.chaos.orders import pause, resume
 from dd_lightning.launch.finish import finish_run
 from dd_lightning.launch.jobs.patience import AT_END_BYTES, WRITTEN_BYTES, Patience
 from dd_lightning.launch.jobs.restarts import DONE, LEFT

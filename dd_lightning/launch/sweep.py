@@ -69,12 +69,12 @@ from dd_lightning.launch.jobs.starter import CONFIG, CUTS
 from dd_lightning.launch.resuming.extension import is_extended, with_changes
 from dd_lightning.launch.resuming.own_code import own_code
 from dd_lightning.launch.view import dashboard_lines
-from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.records.points import SWEPT as SWEPT_KEY
 from dd_lightning.records.summary import read_summary, total_of
 from dd_lightning.records.tape import SUMMARY, TAPE, runs_in
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.overrides import setting_as_typed
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored, write_stored
 from dd_lightning.syncer.history import UNDONE
 from dd_lightning.version import __version__

@@ -20,7 +20,7 @@ from rich.console import Console
 from rich.live import Live
 
 from dd_lightning.errors import some_names
-from dd_lightning.lab.chaos.orders import NewRows
+from dd_lightning.experiment.training.faults.orders import NewRows
 from dd_lightning.launch.jobs.starter import CONFIG
 from dd_lightning.records.live import LINE_WIDTH, plain_line, render, split_learner
 from dd_lightning.records.loggers import STATES

@@ -21,7 +21,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.protocol.bandwidth.link_plan import is_adaptive
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.protocol.messages import Join
-from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.stored.settings import migrate_settings
 
 AUTO = "auto"  # a preset, and a value of each setting that it leaves open

@@ -23,8 +23,8 @@ from typing import Any, Self
 from hydra import compose, initialize_config_dir
 from omegaconf import OmegaConf
 
+from dd_lightning.experiment.settings.network import LINK_SETTINGS, WanProfile
 from dd_lightning.lab.network.link import LinkModel
-from dd_lightning.lab.network.profiles import LINK_SETTINGS, WanProfile
 from dd_lightning.transport.addresses import free_pair
 
 SIZES = (10_000, 100_000, 1_000_000, 8_000_000)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import dd_lightning.conf as conf
-from dd_lightning.lab.chaos.plan import may_mount
+from dd_lightning.experiment.settings.chaos import may_mount
 from tests.chaos_runs import RUN_TIMEOUT_S, assert_survived, run_with
 
 pytestmark = [

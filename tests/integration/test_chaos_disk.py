@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from dd_lightning.experiment.settings.chaos import may_mount
+from dd_lightning.experiment.training.faults.orders import pause, resume
 from dd_lightning.lab.chaos.injector import SmallDisk
-from dd_lightning.lab.chaos.orders import pause, resume
-from dd_lightning.lab.chaos.plan import may_mount
 
 pytestmark = pytest.mark.integration
 needs_root = pytest.mark.skipif(not may_mount(), reason="mounts a tmpfs: Linux and root")

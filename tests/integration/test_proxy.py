@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 from validate_wan import expected_request_s
 
-from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.network.proxy import ShapingProxy
 from dd_lightning.transport.addresses import free_pair
 from tests import virtual_links

@@ -11,7 +11,7 @@ import time
 import pytest
 from validate_wan import AckServer, request_times
 
-from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.network.proxy import ShapingProxy
 from dd_lightning.transport.addresses import free_pair
 

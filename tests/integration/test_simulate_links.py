@@ -6,9 +6,9 @@ from statistics import median
 
 import pytest
 
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.network.flows import chunk_bytes
 from dd_lightning.lab.network.link import LinkModel
-from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.simulate.network import ShapedFlow, VirtualNetwork
 from dd_lightning.records import read_tape
 from dd_lightning.transport.frames import DATA

@@ -15,7 +15,7 @@ import torch
 from lightning.pytorch.plugins.precision import MixedPrecision
 from torch import nn
 
-from dd_lightning.lab.chaos.poisoning import poison
+from dd_lightning.experiment.training.faults.poisoning import poison
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
 from tests.syncer_process import until

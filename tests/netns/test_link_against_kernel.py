@@ -24,7 +24,7 @@ from typing import Any
 import pytest
 from validate_wan import AckServer, request_times
 
-from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.experiment.settings.network import WanProfile
 from tests.netns.namespaces import ADDRESSES, Link, Shape, inside, joined_namespaces, unavailable
 from tests.simulated_requests import simulated_times
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.network.link import LinkModel
-from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.transport import tcp
 from dd_lightning.transport.frames import PIECES
 from tests.netns.namespaces import Shape, joined_namespaces, unavailable

@@ -9,9 +9,9 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from dd_lightning.experiment.settings.network import Link, Outage, WanProfile
 from dd_lightning.lab.network.flows import Flow, Lane
 from dd_lightning.lab.network.link import BITS_PER_BYTE, LinkModel, LinkPath
-from dd_lightning.lab.network.profiles import Link, Outage, WanProfile
 from tests.draws import examples
 
 pytestmark = pytest.mark.property

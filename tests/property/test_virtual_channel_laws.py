@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from dd_lightning.experiment.settings.network import Link, Outage, WanProfile
 from dd_lightning.lab.network.link import BITS_PER_BYTE
-from dd_lightning.lab.network.profiles import Link, Outage, WanProfile
 from dd_lightning.lab.simulate.network import ROLES
 from dd_lightning.transport.frames import DATA
 from tests.draws import examples

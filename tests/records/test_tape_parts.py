@@ -11,7 +11,7 @@ import threading
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.lab.chaos.orders import NewRows
+from dd_lightning.experiment.training.faults.orders import NewRows
 from dd_lightning.records import TapeError, read_tape, tape_parts
 from dd_lightning.records.running_summary import read_record
 from dd_lightning.records.tape import TAPE, TapeWriter, last_second, read_recent

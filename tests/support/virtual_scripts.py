@@ -7,7 +7,7 @@ import random
 import threading
 from dataclasses import dataclass
 
-from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.simulate.learner import ADDRESS, VirtualComm
 from dd_lightning.lab.simulate.network import VirtualNetwork
 from dd_lightning.lab.simulate.processes import VirtualDisk, VirtualSyncer

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from dd_lightning.lab.chaos.callback import FaultCallback
-from dd_lightning.lab.chaos.orders import DONE, ORDERS, NewRows, append
-from dd_lightning.lab.chaos.plan import FaultPlan, RunShape
-from dd_lightning.lab.chaos.poisoning import HUGE, poison
+from dd_lightning.experiment.settings.chaos import FaultPlan, RunShape
+from dd_lightning.experiment.training.faults.callback import FaultCallback
+from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, NewRows, append
+from dd_lightning.experiment.training.faults.poisoning import HUGE, poison
 
 pytestmark = pytest.mark.unit
 STEP_S = 0.1

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from dd_lightning.experiment.settings.chaos import FaultPlan, RunShape
+from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, NewRows, append
 from dd_lightning.lab.chaos.injector import RunChaos
-from dd_lightning.lab.chaos.orders import DONE, ORDERS, NewRows, append
-from dd_lightning.lab.chaos.plan import FaultPlan, RunShape
 from dd_lightning.launch.run import ChaosTargets
 
 pytestmark = pytest.mark.unit
@@ -195,7 +195,7 @@ def test_faults_of_the_network_are_the_proxy_s(make, table, fault, command):
 
 
 def test_a_full_disk_is_freed_after_its_time_and_at_the_end(make, table, monkeypatch):
-    monkeypatch.setattr("dd_lightning.lab.chaos.plan.may_mount", lambda: True)
+    monkeypatch.setattr("dd_lightning.experiment.settings.chaos.may_mount", lambda: True)
     disk = {"kind": "full_disk", "seconds": 2}
     chaos = make({**disk, "at_s": 1}, {**disk, "at_s": 5})
     poll(chaos, table, 1.0, 2.0)

@@ -11,8 +11,8 @@ import pytest
 import yaml
 
 import dd_lightning.conf as conf
-from dd_lightning.lab.chaos import plan as module
-from dd_lightning.lab.chaos.plan import FaultPlan, RunShape
+from dd_lightning.experiment.settings import chaos as module
+from dd_lightning.experiment.settings.chaos import FaultPlan, RunShape
 
 pytestmark = pytest.mark.unit
 SMOKE = RunShape(
@@ -178,7 +178,7 @@ def test_every_shipped_file_is_a_plan_that_fits_the_smoke_run(file, monkeypatch)
 
 
 def test_a_fault_may_come_after_days():
-    from dd_lightning.lab.chaos.faults import read_fault
+    from dd_lightning.experiment.settings.faults import read_fault
 
     fault = read_fault(0, {"kind": "kill", "target": 1, "at_s": 3e5}, ["0", "1"], "chaos.")
     assert fault.at_s == 300_000

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.simulate import merge_time
 from dd_lightning.lab.simulate.estimate import estimate_run
 from dd_lightning.lab.simulate.estimate_links import (

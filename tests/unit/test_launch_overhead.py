@@ -14,7 +14,7 @@ from bench_overhead import (
     network,
 )
 
-from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.experiment.settings.network import WanProfile
 
 pytestmark = pytest.mark.unit
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from dd_lightning.lab.chaos.orders import NewRows
+from dd_lightning.experiment.training.faults.orders import NewRows
 from dd_lightning.launch.jobs.supervision import FOLLOWED_LINES, Supervisor
 
 pytestmark = pytest.mark.unit

@@ -25,7 +25,7 @@ from dd_lightning.experiment.settings.tree import (
     trainer_parameters,
 )
 from dd_lightning.experiment.training.task import check_task
-from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.settings.reading import read_struct
 
 pytestmark = pytest.mark.unit
 

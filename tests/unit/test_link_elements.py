@@ -26,8 +26,8 @@ import torch
 from msgspec.structs import replace
 
 from dd_lightning.algorithm.checks import CODECS, resolve
+from dd_lightning.experiment.settings.network import SAME_REGION, WanProfile
 from dd_lightning.lab.network.link import BITS_PER_BYTE
-from dd_lightning.lab.network.profiles import SAME_REGION, WanProfile
 from dd_lightning.protocol.messages import encode
 from dd_lightning.transport.frames import DATA, wire_size
 from tests.transport_samples import contribution

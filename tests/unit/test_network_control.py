@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
+from dd_lightning.experiment.settings.network import Link, WanProfile
 from dd_lightning.lab.network.link import UNSHAPED, LinkModel, PathFaults, unshaped
-from dd_lightning.lab.network.profiles import Link, WanProfile
 
 pytestmark = pytest.mark.unit
 LINK = Link(rtt_ms=100, up_mbit_s=80, down_mbit_s=160, tcp="none", slow_start=False)

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from validate_wan import expected_request_s
 
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.network.flows import Flow, Lane, capacity_bytes, chunk_bytes
 from dd_lightning.lab.network.link import (
     BITS_PER_BYTE,
@@ -18,7 +19,6 @@ from dd_lightning.lab.network.link import (
     flow_rate_bit_s,
     transfer_s,
 )
-from dd_lightning.lab.network.profiles import WanProfile
 
 pytestmark = pytest.mark.unit
 

@@ -10,7 +10,7 @@ from hydra import compose, initialize_config_dir
 from omegaconf import OmegaConf
 from validate_wan import table
 
-from dd_lightning.lab.network.profiles import Link, Outage, WanProfile
+from dd_lightning.experiment.settings.network import Link, Outage, WanProfile
 
 pytestmark = pytest.mark.unit
 FOLDER = Path(__file__).resolve().parents[2] / "conf" / "network"

@@ -20,9 +20,9 @@ from dd_lightning.lab.report.measures import (
 )
 from dd_lightning.lab.report.series import Series
 from dd_lightning.lab.report.study import Spread, cell, compare, read_study, titles
-from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.records import summarize
 from dd_lightning.records.summary import write_summary
+from dd_lightning.settings.reading import read_struct
 from tests.tapes import Tape
 
 pytestmark = pytest.mark.unit

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.network.link import LinkModel
-from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.network.proxy import SOCKET_BUFFER_BYTES
 from dd_lightning.lab.simulate.network import CHANNEL_ROUND_TRIPS
 from dd_lightning.learner.comm import Bounds

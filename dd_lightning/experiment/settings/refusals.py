@@ -17,10 +17,10 @@ from omegaconf.errors import (
 
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.command_line import quoted_twice
+from dd_lightning.experiment.settings.network import LINK_SETTINGS, WanProfile
 from dd_lightning.extras import SWEEP_CHOICES
-from dd_lightning.lab.network.profiles import LINK_SETTINGS, WanProfile
 from dd_lightning.lab.report.stored_settings import flatten
-from dd_lightning.protocol.read_settings import did_you_mean
+from dd_lightning.settings.reading import did_you_mean
 
 WHOLE_FILES = ("experiment", "arm", "method", "condition")  # groups whose files set any setting
 AS_FLAGS = {  # what people type after using `dd-lightning run`, and the setting that it is here

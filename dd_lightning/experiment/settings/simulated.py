@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta, Struct
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.settings.reading import read_struct
 
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]  # the bound refuses infinity
 Positive = Annotated[float, Meta(gt=0, le=1e9)]

@@ -14,8 +14,8 @@ from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.site_gpus import GPUS_PER_NODE, Gpus, nodes_of, read_gpus
 from dd_lightning.files import is_url
-from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.settings.masking import ARGUMENTS, bare_url
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import parse_yaml, read_text
 from dd_lightning.transport.addresses import parse_address
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.read_settings import check_keys
+from dd_lightning.settings.reading import check_keys
 
 GROUP = "syncer"
 SHARED = ("algorithm", "timeouts", "learners", "seed")  # the experiment has them by the same names

@@ -24,6 +24,8 @@ from msgspec.structs import replace
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.chaos import FaultPlan, RunShape
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.script_arguments import warning_of_dropped
 from dd_lightning.experiment.settings.simulated import (
     JoinLeaveSchedule,
@@ -43,8 +45,6 @@ from dd_lightning.experiment.settings.site_settings import (
 )
 from dd_lightning.experiment.settings.syncer_settings import syncer_config, with_stored_keys
 from dd_lightning.host.disks import is_on_network_disk
-from dd_lightning.lab.chaos.plan import FaultPlan, RunShape
-from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.report.measures import (
     DEFAULT,
     StudyPlan,
@@ -60,9 +60,9 @@ from dd_lightning.protocol.config import (
     Timeouts,
 )
 from dd_lightning.protocol.defaults import automatic
-from dd_lightning.protocol.read_settings import check_keys, read_struct
 from dd_lightning.protocol.saving.checkpoint_interval import automatic_interval_s
 from dd_lightning.records.loggers import LOGGER_KINDS, check_loggers
+from dd_lightning.settings.reading import check_keys, read_struct
 from dd_lightning.transport.addresses import PORTS_A_SYNCER, all_addresses, parse_address
 
 # -------------------------------------------------------------------------------------------------

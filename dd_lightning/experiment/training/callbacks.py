@@ -11,13 +11,13 @@ from typing import IO, Any
 import yaml
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.chaos import FaultPlan
 from dd_lightning.experiment.settings.simulated import STEPS
 from dd_lightning.experiment.settings.tree import Experiment, learner_values, run_shape
-from dd_lightning.lab.chaos.callback import FaultCallback
-from dd_lightning.lab.chaos.plan import FaultPlan
+from dd_lightning.experiment.training.faults.callback import FaultCallback
 from dd_lightning.learner.lightning import Callback, LightningModule, Trainer
 from dd_lightning.learner.loops.trainer_loops import UncopiedCallback
-from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.settings.reading import read_struct
 
 
 def callbacks_of_run(values: Mapping[str, Any], learner: str, folder: Path) -> list[Callback]:

@@ -20,7 +20,7 @@ from dd_lightning.experiment.training.task import build_module, check_task, take
 from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.tar_shards import is_pipeline
 from dd_lightning.own_trainer import own_trainer
-from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.settings.reading import read_struct
 
 
 def steps_of_epochs(values: Mapping[str, Any]) -> int:

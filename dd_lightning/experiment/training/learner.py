@@ -65,10 +65,10 @@ from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.process.machine import STATE_BYTES
 from dd_lightning.learner.process.stopping import Terminated
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
-from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.records.data_account import ACCOUNT
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.reading import read_struct
 
 log = logging.getLogger(__name__)
 SLOWEST_STORAGE = 50e6  # bytes a second

@@ -53,10 +53,10 @@ from dd_lightning.experiment.training.validation import (
     validation_trainer,
 )
 from dd_lightning.launch.jobs.starter import AFTER_STDIN, CONFIG, FROZEN, PARAMETERS, REFUSED
-from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.records.data_account import ACCOUNT
 from dd_lightning.records.lightning_logger import check_targets
 from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import list_checkpoints
 from dd_lightning.syncer.parts import common_files, syncer_folders

@@ -20,7 +20,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from dd_lightning.lab.chaos.faults import (
+from dd_lightning.experiment.settings.chaos import FaultPlan, PoissonPlan
+from dd_lightning.experiment.settings.faults import (
     AWAY,
     BY_LEARNER,
     BY_PROXY,
@@ -30,8 +31,7 @@ from dd_lightning.lab.chaos.faults import (
     fault_rows,
     proxy_command,
 )
-from dd_lightning.lab.chaos.orders import DONE, ORDERS, NewRows, append
-from dd_lightning.lab.chaos.plan import FaultPlan, PoissonPlan
+from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, NewRows, append
 
 log = logging.getLogger(__name__)
 

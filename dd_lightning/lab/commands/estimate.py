@@ -16,11 +16,13 @@ from msgspec.structs import replace
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.job_sizes import has_half_weights, state_parts
 from dd_lightning.experiment.settings.command_line import (
     check_learners,
     check_site_keys,
     with_open_keys,
 )
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.site_settings import sites_of, with_sites
 from dd_lightning.experiment.settings.tree import NO_NETWORK, check_settings, is_data_parallel
 from dd_lightning.lab.commands.estimate_flags import make_parser
@@ -46,13 +48,11 @@ from dd_lightning.lab.commands.estimate_text import (
     size,
 )
 from dd_lightning.lab.commands.shared_flags import as_settings, sites_setting
-from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.report.stored_settings import is_below
 from dd_lightning.lab.simulate.estimate import Estimate, Machine, estimate_run
 from dd_lightning.lab.simulate.estimate_defaults import DEFAULT_MEMORY_BYTES
 from dd_lightning.lab.simulate.estimate_plan import Plan, Planner, Run
 from dd_lightning.lab.simulate.goodput import FleetParameters, simulate_fleet
-from dd_lightning.launch.clusters.job_memory import has_half_weights, state_parts
 from dd_lightning.launch.clusters.syncer_job import evaluator_memory, with_expected_merge
 from dd_lightning.learner.process.machine import CPUS_PER_GPU, codec_threads, node_memory
 from dd_lightning.protocol.config import SyncerConfig

@@ -13,9 +13,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dd_lightning.algorithm.checks import refuse
+from dd_lightning.experiment.settings.network import SAME_REGION, Link, WanProfile
 from dd_lightning.experiment.settings.site_settings import Site
-from dd_lightning.lab.network.profiles import SAME_REGION, Link, WanProfile
-from dd_lightning.protocol.read_settings import did_you_mean
+from dd_lightning.settings.reading import did_you_mean
 
 # To a site without a region. These are about the medians of `network=eight_regions`.
 ASSUMED = Link(rtt_ms=140.0, up_mbit_s=500.0, down_mbit_s=500.0)

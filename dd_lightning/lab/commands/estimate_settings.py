@@ -10,6 +10,7 @@ from typing import Any
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.command_line import with_open_keys
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.site_gpus import nodes_of
 from dd_lightning.experiment.settings.site_settings import (
     CURRENCY,
@@ -22,7 +23,6 @@ from dd_lightning.experiment.settings.syncer_settings import value_at
 from dd_lightning.experiment.settings.tree import Settings, learner_values
 from dd_lightning.lab.commands.estimate_model import BATCH, Workloads
 from dd_lightning.lab.commands.estimate_places import Places, places_of, region_of
-from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.report.stored_settings import flatten, is_below, name_of
 from dd_lightning.lab.simulate.estimate import Machine
 from dd_lightning.lab.simulate.estimate_plan import Candidate

@@ -27,8 +27,8 @@ from dd_lightning.host.users import writing_privately
 from dd_lightning.lab.report.measures import JOB, StudyPlan
 from dd_lightning.lab.report.page import is_reported, report_run
 from dd_lightning.lab.report.stored_settings import name_of, only_draws, typed_value
-from dd_lightning.protocol.read_settings import check_keys
 from dd_lightning.records.tape import PAGE, SUMMARY, runs_in
+from dd_lightning.settings.reading import check_keys
 
 if TYPE_CHECKING:
     from dd_lightning.lab.report.study_report import StudyReport

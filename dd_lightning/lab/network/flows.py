@@ -12,6 +12,7 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any
 
+from dd_lightning.experiment.settings.network import MIB, Link
 from dd_lightning.lab.network.link import (
     BITS_PER_BYTE,
     Direction,
@@ -21,7 +22,6 @@ from dd_lightning.lab.network.link import (
     flow_rate_bit_s,
     rate_bit_s,
 )
-from dd_lightning.lab.network.profiles import MIB, Link
 
 MAX_CHUNK_BYTES = 64 * 1024
 MIN_CHUNK_BYTES = 4 * 1024

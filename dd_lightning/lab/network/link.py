@@ -17,7 +17,7 @@ from typing import Any, Literal
 from msgspec.structs import replace
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.network.profiles import (
+from dd_lightning.experiment.settings.network import (
     INITIAL_WINDOW_BYTES,
     MIB,
     SEGMENT_BYTES,

@@ -24,6 +24,7 @@ from random import Random
 from typing import Any
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.network.flows import (
     MAX_CHUNK_BYTES,
     Flow,
@@ -33,7 +34,6 @@ from dd_lightning.lab.network.flows import (
     chunk_bytes,
 )
 from dd_lightning.lab.network.link import SYN_RTO_S, Direction, LinkModel, PathFaults, unshaped
-from dd_lightning.lab.network.profiles import WanProfile
 
 log = logging.getLogger(__name__)
 SOCKET_BUFFER_BYTES = 256 * 1024  # kernel's share per socket and direction (Linux doubles it)

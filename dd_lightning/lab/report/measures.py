@@ -19,11 +19,11 @@ from msgspec import Meta, Struct, structs
 from dd_lightning.checksums import read_json
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.series import Series
-from dd_lightning.protocol.read_settings import did_you_mean, read_struct
 from dd_lightning.records.quality import direction_of, metric_label
 from dd_lightning.records.running_summary import read_results
 from dd_lightning.records.summary import read_summary, total_of
 from dd_lightning.records.tape import finite
+from dd_lightning.settings.reading import did_you_mean, read_struct
 
 JOB = "job.json"  # in the folder of a run: what the launcher records of a job of a sweep
 LOSS = "validation_loss"

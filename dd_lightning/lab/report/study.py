@@ -53,10 +53,10 @@ from dd_lightning.lab.report.stored_settings import (
 from dd_lightning.lab.report.study_defaults import common_loss, with_default_measures
 from dd_lightning.lab.report.study_speed_up import speed_ups
 from dd_lightning.lab.report.style import LINES
-from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.records.quality import own_metric
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored
 
 OVERRIDES = Path(".hydra") / "overrides.yaml"  # what Hydra records of a job

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dd_lightning.errors import SettingError, some_names
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.files import write_atomically
-from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.report import style
 from dd_lightning.lab.report.latex import latex_table
 from dd_lightning.lab.report.measures import (

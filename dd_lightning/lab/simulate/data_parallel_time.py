@@ -30,8 +30,8 @@ from msgspec import structs
 from torch import Tensor
 
 from dd_lightning.algorithm.grace import quantile
-from dd_lightning.experiment.settings.tree import DataParallel
-from dd_lightning.lab.chaos.faults import (
+from dd_lightning.experiment.settings.chaos import FaultPlan
+from dd_lightning.experiment.settings.faults import (
     AWAY,
     BY_PROXY,
     KINDS,
@@ -41,9 +41,9 @@ from dd_lightning.lab.chaos.faults import (
     fault_rows,
     proxy_command,
 )
-from dd_lightning.lab.chaos.plan import FaultPlan
+from dd_lightning.experiment.settings.network import WanProfile
+from dd_lightning.experiment.settings.tree import DataParallel
 from dd_lightning.lab.network.link import Direction, LinkModel, LinkPath, PathFaults
-from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.records.tape import SCHEMA, TapeWriter
 from dd_lightning.syncer.status import package_versions, without_paths
 

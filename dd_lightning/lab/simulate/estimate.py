@@ -16,7 +16,7 @@ from msgspec import structs
 
 from dd_lightning.algorithm.checks import CODECS, resolve
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.network.profiles import WanProfile
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.simulate.estimate_defaults import DEFAULT_MEMORY_BYTES
 from dd_lightning.lab.simulate.estimate_links import (
     HEADER_BYTES_DOWN,

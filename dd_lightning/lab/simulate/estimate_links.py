@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from statistics import median
 
 from dd_lightning.algorithm.grace import in_flight_bound
+from dd_lightning.experiment.settings.network import INITIAL_WINDOW_BYTES, Link, WanProfile
 from dd_lightning.lab.network.link import (
     BITS_PER_BYTE,
     RTO_MIN_S,
@@ -23,7 +24,6 @@ from dd_lightning.lab.network.link import (
     spread,
     transfer_s,
 )
-from dd_lightning.lab.network.profiles import INITIAL_WINDOW_BYTES, Link, WanProfile
 from dd_lightning.protocol.bandwidth.link_plan import (
     FULL,
     MOST_LEAD,

@@ -16,8 +16,8 @@ import numpy as np
 from msgspec import structs
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.site_gpus import Gpus
-from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.simulate.estimate import Estimate, LearnerEstimate, Machine, device_memory
 from dd_lightning.lab.simulate.estimate_defaults import MFU
 from dd_lightning.protocol.bandwidth.link_plan import full_allowance

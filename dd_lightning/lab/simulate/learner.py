@@ -15,8 +15,8 @@ from lightning.pytorch.callbacks import Callback, Checkpoint
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 from dd_lightning.experiment.settings.tree import Settings
+from dd_lightning.experiment.training.faults.callback import FaultCallback
 from dd_lightning.experiment.training.learner import CHECKPOINTS, train
-from dd_lightning.lab.chaos.callback import FaultCallback
 from dd_lightning.lab.report.series import SPANS
 from dd_lightning.lab.simulate.network import Session, VirtualNetwork
 from dd_lightning.lab.simulate.processes import VirtualProcess

@@ -20,9 +20,9 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.network.flows import Flow, Lane, Pump, chunk_bytes
 from dd_lightning.lab.network.link import Direction, LinkModel, LinkPath, PathFaults, unshaped
-from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.lab.network.proxy import SOCKET_BUFFER_BYTES
 from dd_lightning.lab.simulate.stand_in import StandIn
 from dd_lightning.lab.simulate.time import Action, Actor, VirtualTime

@@ -20,8 +20,8 @@ from msgspec import structs
 from torch import Tensor
 
 from dd_lightning.experiment.settings.tree import Settings
+from dd_lightning.experiment.training.faults.poisoning import Poisoning
 from dd_lightning.experiment.training.learner import train
-from dd_lightning.lab.chaos.poisoning import Poisoning
 from dd_lightning.lab.simulate.replay_script import (
     CannotReplay,
     LifeScript,

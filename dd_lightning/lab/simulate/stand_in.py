@@ -15,8 +15,8 @@ import torch
 from dd_lightning.algorithm import Codec
 from dd_lightning.algorithm.checks import CODECS, resolve
 from dd_lightning.algorithm.codecs import dtype_from_name
+from dd_lightning.experiment.settings.network import Link
 from dd_lightning.lab.network.link import BITS_PER_BYTE, Direction, flow_rate_bit_s
-from dd_lightning.lab.network.profiles import Link
 from dd_lightning.protocol.layout import as_cut
 from dd_lightning.protocol.messages import Join, Message, Payload, StateChunk, TensorInfo, Welcome
 

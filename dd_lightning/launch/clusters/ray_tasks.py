@@ -16,11 +16,11 @@ from typing import Any
 import ray
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.job_sizes import with_learner_memory
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.host.cores import CORES
 from dd_lightning.host.processes import MOST_LEAVE_S
 from dd_lightning.launch.clusters.engine import DEVICES, JOBS, RunProcesses, learner_job, syncer_job
-from dd_lightning.launch.clusters.job_memory import with_learner_memory
 from dd_lightning.launch.clusters.ray_jobs import Job, Nodes, ProcessDied
 from dd_lightning.launch.clusters.syncer_job import syncer_options
 from dd_lightning.launch.jobs.supervision import SYNCER, learner_role, syncer_role

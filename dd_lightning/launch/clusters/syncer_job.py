@@ -7,9 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dd_lightning.experiment.job_sizes import has_half_weights, with_memory
 from dd_lightning.experiment.settings.syncer_settings import value_at
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.launch.clusters.job_memory import has_half_weights, with_memory
 from dd_lightning.protocol.config import AUTO, SyncerConfig
 
 EVALUATOR_BYTES_A_PARAMETER = 12  # its model, the checkpoint that it loads, and activations

@@ -94,11 +94,11 @@ from dd_lightning.launch.view import (
     open_view,
     result_lines,
 )
-from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.records.loggers import archive_aim_run
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.overrides import setting_as_typed
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import RunLock
 

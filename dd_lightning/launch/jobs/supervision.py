@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dd_lightning.errors import REPLACED, ExitCode
+from dd_lightning.experiment.training.faults.orders import NewRows
 from dd_lightning.host.processes import Child
-from dd_lightning.lab.chaos.orders import NewRows
 from dd_lightning.launch.jobs.restarts import GIVE_UP, RESTART, Restarts
 from dd_lightning.launch.jobs.restarts import MOST_BACK_OFF_S as MOST_BACK_OFF_S
 from dd_lightning.protocol.safeguards.health import KEPT_OUT

@@ -11,8 +11,8 @@ from dd_lightning.errors import SettingError, report_error
 from dd_lightning.experiment.settings.tree import Experiment
 from dd_lightning.experiment.training.learner import check_gpus
 from dd_lightning.experiment.training.task import accelerator_here, check_task
-from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_yaml
 
 

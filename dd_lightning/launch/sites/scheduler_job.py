@@ -8,9 +8,9 @@ import time
 import msgspec
 
 from dd_lightning.errors import ExitCode, OutageError, SettingError
+from dd_lightning.experiment.settings.chaos import FaultPlan
+from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.tree import NO_NETWORK, Experiment, Settings, run_shape
-from dd_lightning.lab.chaos.plan import FaultPlan
-from dd_lightning.lab.network.profiles import WanProfile
 from dd_lightning.launch.clusters.cluster import ASK_ENGINE_MOST_S, ASK_ENGINE_S, engine_of
 from dd_lightning.launch.clusters.engine import NoAnswer, RunProcesses, ended_jobs, learner_job
 from dd_lightning.launch.jobs.logs import failure_reason

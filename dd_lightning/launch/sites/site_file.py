@@ -32,7 +32,7 @@ from dd_lightning.experiment.settings.tree import Experiment, check_site, is_str
 from dd_lightning.experiment.training.steering import has_one_rate
 from dd_lightning.files import write_atomically
 from dd_lightning.launch.jobs.syncers import KEYS, make_folders
-from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import checksum_line, read_checked
 from dd_lightning.stored.site_file import FORMAT, KNOWN_FORMATS, migrate_site_file
 from dd_lightning.syncer.parts import syncer_folders

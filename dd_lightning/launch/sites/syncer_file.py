@@ -20,7 +20,7 @@ from dd_lightning.host.processes import Child, Interrupt, scrubbed_environment
 from dd_lightning.launch.jobs.restarts import RESTART, Restarts
 from dd_lightning.launch.jobs.syncers import KEYS, SYNCER_CONFIG
 from dd_lightning.launch.sites.site_file import FOLDER, write_private
-from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_checked
 from dd_lightning.transport.addresses import Address, Ports, is_loopback, parse_address, part_folder
 from dd_lightning.transport.keys import (

@@ -18,8 +18,8 @@ from dd_lightning.launch.sites.site_file import (
     write_private,
 )
 from dd_lightning.launch.sites.uplink import Uplink
-from dd_lightning.protocol.read_settings import read_struct
 from dd_lightning.settings.masking import mask
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.transport.keys import load_dial_keys
 
 CURRENT = "current.yaml"  # the file's settings with the run's changes, as the learner reads them

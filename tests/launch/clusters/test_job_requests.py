@@ -7,11 +7,11 @@ import lightning.pytorch as pl
 import pytest
 import torch
 
+from dd_lightning.experiment.job_sizes import with_learner_memory
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.task import count_parameters
 from dd_lightning.lab.commands import estimate
 from dd_lightning.launch.clusters.engine import RunProcesses
-from dd_lightning.launch.clusters.job_memory import with_learner_memory
 from dd_lightning.launch.clusters.slurm import Slurm
 from dd_lightning.launch.resuming.extension import changes_in, with_changes, without_effect
 from tests.launch.clusters.test_engine_options import scripts_of

@@ -35,7 +35,7 @@ from dd_lightning.launch.sites.site_file import (
 from dd_lightning.launch.sites.ssh import ATTACH
 from dd_lightning.learner.learner import Learner
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.read_settings import read_struct
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.syncer.settings import load_config
 from dd_lightning.transport.addresses import locate
 from tests.launch.clusters.test_engine_options import scripts_of

@@ -19,7 +19,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta, Struct
 
 from dd_lightning.algorithm.checks import refuse
-from dd_lightning.lab.chaos.faults import (
+from dd_lightning.experiment.settings.faults import (
     BY_PROXY,
     KINDS,
     Fault,
@@ -27,7 +27,7 @@ from dd_lightning.lab.chaos.faults import (
     read_kind,
     read_target,
 )
-from dd_lightning.protocol.read_settings import check_keys, read_struct
+from dd_lightning.settings.reading import check_keys, read_struct
 from dd_lightning.syncer.folder import list_checkpoints
 
 Positive = Annotated[float, Meta(gt=0)]

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta, Struct, to_builtins
 
 from dd_lightning.algorithm.checks import check_choice, refuse
-from dd_lightning.protocol.read_settings import check_keys, read_struct
+from dd_lightning.settings.reading import check_keys, read_struct
 
 SYNCER = "syncer"  # as a target; all others are learners
 Duration = Annotated[float, Meta(gt=0, le=365 * 86400)]  # seconds; the bound refuses infinity

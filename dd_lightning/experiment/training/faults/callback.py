@@ -16,10 +16,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.lab.chaos.faults import BY_LEARNER, BY_SIGNAL, KINDS, Fault
-from dd_lightning.lab.chaos.orders import DONE, ORDERS, NewRows, append, pause
-from dd_lightning.lab.chaos.plan import FaultPlan
-from dd_lightning.lab.chaos.poisoning import Poisoning
+from dd_lightning.experiment.settings.chaos import FaultPlan
+from dd_lightning.experiment.settings.faults import BY_LEARNER, BY_SIGNAL, KINDS, Fault
+from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, NewRows, append, pause
+from dd_lightning.experiment.training.faults.poisoning import Poisoning
 from dd_lightning.learner.lightning import LightningModule, Trainer
 from dd_lightning.learner.loops.trainer_loops import UncopiedCallback
 

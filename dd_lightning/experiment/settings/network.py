@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol.read_settings import check_keys, read_struct
+from dd_lightning.settings.reading import check_keys, read_struct
 
 MIB = 2**20
 SEGMENT_BYTES = 1448  # payload of one 1500-byte packet of a TCP with timestamps

@@ -1,0 +1,1 @@
+"""Carries out the faults that happen in a learner's own process. `lab/chaos` has the others."""
