@@ -8,10 +8,10 @@ from pathlib import Path
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
+from dd_lightning.experiment.running.course import Outcome
 from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.experiment.training.task import check_task
 from dd_lightning.lab.simulate.run import SimulatedRun
-from dd_lightning.launch.run import Outcome
 
 QUICK = (  # of any task
     "experiment=smoke",

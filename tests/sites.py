@@ -13,9 +13,9 @@ from pathlib import Path
 
 import psutil
 
+from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.settings.site_settings import with_sites
 from dd_lightning.experiment.settings.tree import Settings, check_settings
-from dd_lightning.launch.jobs.starter import write_configs
 from dd_lightning.launch.sites.site_file import SiteFile, write_site_file
 from tests.unit.test_launch_settings import resolved
 

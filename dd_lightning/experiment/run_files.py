@@ -13,10 +13,25 @@ from pathlib import Path
 from dd_lightning.errors import SettingError, some_names
 from dd_lightning.files import PARTIAL, naming_errors, write_atomically
 from dd_lightning.host.users import make_own_folder
-from dd_lightning.lab.report.figures import TITLES
-from dd_lightning.lab.report.measures import JOB
 from dd_lightning.records.tape import PAGE, TAPE
 
+CONFIG = "config.yaml"  # the settings of the whole run, resolved
+SYNCER_CONFIG = "syncer.yaml"  # what the syncers are started with
+KEYS = "keys"  # a folder
+CUTS = "cuts"  # the folder of consistent cuts, the syncer's and each learner's
+JOB = "job.json"  # in the folder of a run: what the launcher records of a job of a sweep
+FIGURE_TITLES = {  # by the names of their files, in the order of the report
+    "metric": "The task's own metric against tokens",
+    "loss_tokens": "Validation loss against tokens",
+    "loss_time": "Validation loss against time",
+    "loss_sets": "Validation loss of each set against tokens",
+    "loss_train": "Training loss of each learner",
+    "agreement": "Agreement of the contributions",
+    "timeline": "Learners, rounds and versions",
+    "bytes_per_second": "Bytes on the wire",
+    "contributors": "Contributors of each merge",
+    "tokens_lost": "Where the tokens went",
+}
 MARK = ".dd_lightning"  # a launch has begun in this folder, even if it has not come to a tape
 MARK_TEXT = "dd_lightning keeps a run in this folder.\n"
 
@@ -27,10 +42,15 @@ def _below(folders: str, names: str) -> Iterator[str]:
 
 _N = "[0-9]*"
 _CHECKPOINT = "step-*[0-9].ckpt"
-KEYS = tuple(_below("keys", "syncer.key recovery.key learner-*.key operator-*.key allowed.yaml"))
-REPORT = (PAGE, *(f"figures/{name}.{suffix}" for name in TITLES for suffix in ("png", "svg")))
+KEY_FILES = tuple(
+    _below("keys", "syncer.key recovery.key learner-*.key operator-*.key allowed.yaml")
+)
+REPORT = (
+    PAGE,
+    *(f"figures/{name}.{suffix}" for name in FIGURE_TITLES for suffix in ("png", "svg")),
+)
 WRITTEN = (
-    *("config.yaml", "syncer.yaml", "proxy.json", "code.json", "data_account*.json"),
+    *(CONFIG, SYNCER_CONFIG, "proxy.json", "code.json", "data_account*.json"),
     *("faults.jsonl", "evaluations.jsonl", "summary.json"),
     *("prepare.log", "proxy.log", "evaluator.log", "syncer.log", f"syncer-{_N}.log"),
     ".changed",
@@ -63,7 +83,7 @@ WRITTEN = (
 )
 
 
-def written_files(folder: Path, patterns: Iterable[str] = (*WRITTEN, *KEYS)) -> list[Path]:
+def written_files(folder: Path, patterns: Iterable[str] = (*WRITTEN, *KEY_FILES)) -> list[Path]:
     """Return the entries of a folder that bear the names of a run's files, finished or not.
 
     A folder among them, such as a sharded checkpoint, is the product's as a whole.
@@ -75,7 +95,7 @@ def written_files(folder: Path, patterns: Iterable[str] = (*WRITTEN, *KEYS)) -> 
     return sorted(path for path in found if path.parent.resolve().is_relative_to(inside))
 
 
-def check_unused(folder: Path, patterns: Iterable[str] = (*WRITTEN, *KEYS)) -> None:
+def check_unused(folder: Path, patterns: Iterable[str] = (*WRITTEN, *KEY_FILES)) -> None:
     """Raise SettingError if the folder has files that a run would take for its own."""
     if found := written_files(folder, patterns):
         names = some_names(str(path.relative_to(folder)) for path in found)
@@ -100,7 +120,7 @@ def claim_folder(folder: Path) -> None:
 
 def claim_report(folder: Path) -> None:
     """Refuse to draw a report over files of somebody else, beside a syncer started by hand."""
-    if any((folder / name).exists() for name in (MARK, JOB, "syncer.yaml")):
+    if any((folder / name).exists() for name in (MARK, JOB, SYNCER_CONFIG)):
         return  # a launch has claimed these names
     page = folder / PAGE
     if not (page.is_file() and b"dd_lightning" in page.read_bytes()):

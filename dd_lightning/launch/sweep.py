@@ -39,15 +39,23 @@ from omegaconf.errors import OmegaConfBaseException
 
 from dd_lightning.checksums import sealed
 from dd_lightning.errors import ExitCode, SettingError
-from dd_lightning.experiment.run_files import check_unused, remove_empty_folders, written_files
+from dd_lightning.experiment.run_files import (
+    CONFIG,
+    CUTS,
+    JOB,
+    check_unused,
+    remove_empty_folders,
+    written_files,
+)
+from dd_lightning.experiment.running.view import dashboard_lines
 from dd_lightning.experiment.settings.site_ranks import values_of
 from dd_lightning.experiment.settings.site_settings import merged, with_sites
 from dd_lightning.experiment.settings.tree import LAST, check_settings
 from dd_lightning.files import naming_errors, taking_turns, write_atomically
+from dd_lightning.host.forks import PR_SET_PDEATHSIG
 from dd_lightning.host.locks import lock, try_lock
 from dd_lightning.lab.report.code_versions import edited_since
 from dd_lightning.lab.report.measures import (
-    JOB,
     StudyPlan,
     as_list,
     more_is_better,
@@ -64,11 +72,8 @@ from dd_lightning.lab.report.stored_settings import (
     titles,
     typed_value,
 )
-from dd_lightning.launch.jobs.forks import PR_SET_PDEATHSIG
-from dd_lightning.launch.jobs.starter import CONFIG, CUTS
 from dd_lightning.launch.resuming.extension import is_extended, with_changes
 from dd_lightning.launch.resuming.own_code import own_code
-from dd_lightning.launch.view import dashboard_lines
 from dd_lightning.records.points import SWEPT as SWEPT_KEY
 from dd_lightning.records.summary import read_summary, total_of
 from dd_lightning.records.tape import SUMMARY, TAPE, runs_in

@@ -11,6 +11,7 @@ at or beyond its offset was left by a crash, and is ignored.
 
 from __future__ import annotations
 
+import errno
 import gzip
 import json
 import logging
@@ -19,6 +20,7 @@ import re
 import sys
 import zlib
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -191,3 +193,29 @@ def move_tape(tape: Path, target: Path) -> None:
     for old, new in ((tape, target), (parts_folder(tape), parts_folder(target))):
         if old.exists():
             old.rename(new)
+
+
+@dataclass(slots=True)
+class NewRows:
+    """Reads the lines that were added to a file, or to a tape, since the last call.
+
+    Args:
+        offset: bytes to skip.
+        wanted: beginnings of the lines to read; others are passed over.
+    """
+
+    path: Path
+    offset: int = 0
+    wanted: tuple[bytes, ...] = (b"",)
+
+    def read(self) -> list[dict[str, Any]]:
+        """New whole lines; none where there is no file (yet)."""
+        lines = []
+        try:
+            for line in read_lines(self.path, self.offset):
+                self.offset += len(line)
+                lines += [line] if line.startswith(self.wanted) else []
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ESTALE):  # on NFS: it was just replaced
+                raise
+        return [json.loads(line) for line in lines]

@@ -40,10 +40,13 @@ from omegaconf import OmegaConf
 from overhead_loops import LOOPS, LanguageModel, add_frozen
 from turns import Turn, in_turns
 
+from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.settings.tree import Settings, check_settings, parse_listen
 from dd_lightning.experiment.training.task import build_data, build_module
-from dd_lightning.host.processes import Child, Interrupt, end_all
-from dd_lightning.launch.jobs.starter import ProcessStarter, proxy_host, write_configs
+from dd_lightning.host.ending import end_all
+from dd_lightning.host.interrupt import Interrupt
+from dd_lightning.host.processes import Child
+from dd_lightning.launch.jobs.starter import ProcessStarter, proxy_host
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.records import read_tape
 from dd_lightning.records.summary import BYTES_PER_PARAMETER

@@ -25,8 +25,8 @@ import matplotlib.figure  # noqa: F401 (its import is not measured)
 import msgspec
 from fleet_rows import FleetRows, Row
 
+from dd_lightning.experiment.running.finish import finish_run
 from dd_lightning.lab.report.page import report_run
-from dd_lightning.launch.finish import finish_run
 from dd_lightning.records.loggers import RunInfo, RunLog
 from dd_lightning.records.running_summary import EVERY_S, STATE, read_record
 from dd_lightning.records.tape import TAPE, TapeWriter
@@ -40,7 +40,7 @@ UNSAVED_ROUNDS = int(EVERY_S)  # a round takes a second
 
 def stop(run: Path) -> None:
     """End a launch as after Ctrl-C."""
-    finish_run(run, "interrupted", draw=False)
+    finish_run(run, "interrupted")
 
 
 def resume(run: Path) -> None:

@@ -22,12 +22,12 @@ from hydra import compose, initialize_config_module
 from lightning.pytorch.callbacks import LambdaCallback
 from omegaconf import OmegaConf
 
+from dd_lightning.experiment.running.view import open_view
 from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.experiment.training.task import build_data, build_module, check_task
 from dd_lightning.lab.simulate import run
 from dd_lightning.lab.simulate.learner import VirtualLearner
 from dd_lightning.lab.simulate.run import SimulatedRun
-from dd_lightning.launch.view import open_view
 
 LONGER = 3
 

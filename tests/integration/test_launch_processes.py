@@ -9,7 +9,8 @@ import time
 import psutil
 import pytest
 
-from dd_lightning.host.processes import SCRUBBED, Child, end_all, scrubbed_environment
+from dd_lightning.host.ending import end_all
+from dd_lightning.host.processes import SCRUBBED, Child, scrubbed_environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 TIMEOUT_S = 60.0

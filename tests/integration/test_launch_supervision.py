@@ -19,7 +19,7 @@ from omegaconf import OmegaConf
 from dd_lightning.errors import REPLACED
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.host.processes import Child, scrubbed_environment
-from dd_lightning.launch.run import run_locally
+from dd_lightning.launch.local import run_locally
 from dd_lightning.records.tape import TapeWriter
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
@@ -138,7 +138,9 @@ def execute(monkeypatch, tmp_path):
             "learner 1": WELL,
         } | scripts
         starter = FakeStarter(scripts, tmp_path, idle)
-        monkeypatch.setattr("dd_lightning.launch.run.finish_run", lambda *_, **__: None)
+        monkeypatch.setattr(
+            "dd_lightning.experiment.running.course.finish_run", lambda *_, **__: None
+        )
         said = Said(lambda: end.touch() if starter.others_ended() else None)
         before = psutil.Process().children(recursive=True)  # the fork server of other tests
         outcome = run_locally(settings, tmp_path, said, starter)

@@ -56,7 +56,7 @@ WORKERS = """
 import os, sys, time
 from pathlib import Path
 from joblib import Parallel, delayed
-from dd_lightning.host.processes import Interrupt
+from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.launch import sweep
 
 def job(folder, number):

@@ -11,8 +11,9 @@ from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
 from dd_lightning.experiment.settings.tree import check_settings
-from dd_lightning.host import processes
-from dd_lightning.host.processes import Child, Interrupt, end_learners
+from dd_lightning.host.ending import end_learners
+from dd_lightning.host.interrupt import Interrupt
+from dd_lightning.host.processes import Child
 from dd_lightning.launch.clusters.engine import RunProcesses
 from tests.support.ray_cluster import ray_environment
 from tests.syncer_process import until
@@ -81,7 +82,7 @@ def test_a_learner_that_hangs_is_killed_and_named(tmp_path):
 
 
 def test_only_a_second_ctrl_c_cuts_the_wait_short(monkeypatch):
-    monkeypatch.setattr(processes, "AT_ONCE_S", 0.0)
+    monkeypatch.setattr("dd_lightning.host.interrupt.AT_ONCE_S", 0.0)
     with Interrupt() as interrupt:
         for number in (signal.SIGHUP, signal.SIGTERM, signal.SIGHUP, signal.SIGTERM):
             assert signal.getsignal(number) is not signal.SIG_DFL  # which would end the tests
@@ -94,7 +95,7 @@ def test_only_a_second_ctrl_c_cuts_the_wait_short(monkeypatch):
 
 def test_a_launcher_outlives_the_reader_of_its_output():
     launcher = (
-        "from dd_lightning.host.processes import Interrupt\n"
+        "from dd_lightning.host.interrupt import Interrupt\n"
         "with Interrupt():\n    print('waits', flush=True)\nprint('has ended')"
     )
     read, write = os.pipe()

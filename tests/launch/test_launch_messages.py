@@ -8,11 +8,10 @@ import sys
 
 import pytest
 
-from dd_lightning.host.processes import Child
+from dd_lightning.experiment.running.view import View, result_lines
+from dd_lightning.host.logs import DataProgress, failure_reason
+from dd_lightning.host.processes import Child, ChildFailed
 from dd_lightning.launch.commands import launch, run
-from dd_lightning.launch.jobs.logs import DataProgress, failure_reason
-from dd_lightning.launch.jobs.starter import ChildFailed
-from dd_lightning.launch.view import View, result_lines
 from dd_lightning.records.tape import TAPE, TapeWriter
 
 pytestmark = pytest.mark.unit

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.training.task import check_task
 from dd_lightning.lab.simulate.run import SimulatedRun
-from dd_lightning.launch.view import View
 from dd_lightning.records.live import split_learner
 from tests.simulated_runs import settings_of
 

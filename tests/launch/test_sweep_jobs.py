@@ -14,15 +14,15 @@ import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig
 
+from dd_lightning.experiment.running.finish import finish_run
+from dd_lightning.experiment.running.view import next_lines
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.task import check_task
 from dd_lightning.lab.simulate.data_parallel import DataParallelRun
 from dd_lightning.lab.simulate.run import SimulatedRun
 from dd_lightning.launch import sweep
 from dd_lightning.launch.commands import launch as app
-from dd_lightning.launch.finish import finish_run
 from dd_lightning.launch.sweep import SaysHowToGoOn
-from dd_lightning.launch.view import next_lines
 from dd_lightning.records.loggers import archive_aim_run, check_loggers, close_logs, follow_tape
 from dd_lightning.records.points import RunInfo
 from dd_lightning.records.tape import read_evaluations
@@ -80,8 +80,8 @@ def test_the_hubs_requests_stay_out_of_the_terminal(launch, caplog):  # noqa: F8
 @pytest.mark.parametrize(
     ("algorithm", "module"),
     [
-        ("short_run", "launch.run"),
-        pytest.param("data_parallel", "simulate.data_parallel", marks=pytest.mark.slow),
+        ("short_run", "experiment.running.course"),
+        pytest.param("data_parallel", "lab.simulate.data_parallel", marks=pytest.mark.slow),
     ],
 )
 def test_ctrl_c_during_the_report_ends_the_sweep_and_points_change_nothing(
@@ -102,7 +102,7 @@ def test_ctrl_c_during_the_report_ends_the_sweep_and_points_change_nothing(
         finish_run(*arguments, **options)
 
     play(plain)
-    monkeypatch.setattr(f"dd_lightning.lab.{module}.finish_run", interrupted)
+    monkeypatch.setattr(f"dd_lightning.{module}.finish_run", interrupted)
     outcome = play(dense, "evaluate.points=3")
     with pytest.raises(KeyboardInterrupt):
         app._conclude(outcome, dense, {})

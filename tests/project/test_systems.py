@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from dd_lightning import SettingError, cli
-from dd_lightning.launch.jobs import forks
+from dd_lightning.host import forks
 
 pytestmark = pytest.mark.unit
 

@@ -11,8 +11,8 @@ from fleet_rows import FleetRows
 from virtual_fleet import Fleet, Setting
 
 from dd_lightning.cli import main
+from dd_lightning.experiment.running.finish import finish_run
 from dd_lightning.lab.report.page import report_run
-from dd_lightning.launch.finish import finish_run
 from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.run_state import RunState
 from dd_lightning.protocol.syncer_core import SyncerCore
@@ -200,7 +200,7 @@ def test_a_launchs_end_and_a_report_read_only_new_rows(tmp_path, fleet, parsed):
     (tmp_path / "evaluations.jsonl").write_text(json.dumps(row) + "\n")
     read_record(tmp_path)
     parsed.clear()
-    finish_run(tmp_path, "interrupted", draw=False)
+    finish_run(tmp_path, "interrupted")
     assert "only in the totals: 30 learners" in report_run(tmp_path).read_text()
     evaluated, ended = map(json.loads, parsed)
     assert (round(evaluated["checkpoint_t_s"]), ended["status"]) == (2, "interrupted")

@@ -11,11 +11,10 @@ import threading
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.experiment.training.faults.orders import NewRows
 from dd_lightning.records import TapeError, read_tape, tape_parts
 from dd_lightning.records.running_summary import read_record
 from dd_lightning.records.tape import TAPE, TapeWriter, last_second, read_recent
-from dd_lightning.records.tape_parts import copy_tape, parts_folder, uncompressed
+from dd_lightning.records.tape_parts import NewRows, copy_tape, parts_folder, uncompressed
 from dd_lightning.syncer.mirror import Mirror
 from tests.file_limits import limiter
 from tests.syncer.test_mirror import FIRST, Site

@@ -123,7 +123,7 @@ def _watcher(folder, kill_at, read):
 
 def _open_only(settings, folder):
     """Open the run as its processes would, and end without training."""
-    from dd_lightning.launch.jobs.starter import write_configs
+    from dd_lightning.experiment.running.configs import write_configs
     from dd_lightning.launch.jobs.syncers import syncer_arguments
     from dd_lightning.learner.checkpoints import newest_whole
     from dd_lightning.syncer.run import SyncerRun

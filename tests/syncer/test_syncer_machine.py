@@ -6,11 +6,12 @@ from unittest.mock import Mock
 import pytest
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.host.cores import GRANTS, usable_cores
-from dd_lightning.host.processes import Interrupt
+from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.launch.clusters.syncer_job import about_syncer_job, syncer_options
-from dd_lightning.launch.jobs.starter import ProcessStarter, write_configs
+from dd_lightning.launch.jobs.starter import ProcessStarter
 from dd_lightning.syncer import command
 from dd_lightning.syncer.settings import parse
 from tests.unit.test_launch_settings import resolved

@@ -14,7 +14,8 @@ pytestmark = pytest.mark.unit
 ROOT = Path(__file__).parents[2]
 LEVELS = (  # a package may import packages of the levels above its own line
     {"stored"},
-    {"host", "settings"},
+    {"settings"},
+    {"host"},
     {"algorithm", "autoload"},
     {"protocol"},
     {"records", "transport", "hub_models"},

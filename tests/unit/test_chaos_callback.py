@@ -11,8 +11,9 @@ import torch
 
 from dd_lightning.experiment.settings.chaos import FaultPlan, RunShape
 from dd_lightning.experiment.training.faults.callback import FaultCallback
-from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, NewRows, append
+from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, append
 from dd_lightning.experiment.training.faults.poisoning import HUGE, poison
+from dd_lightning.records.tape_parts import NewRows
 
 pytestmark = pytest.mark.unit
 STEP_S = 0.1

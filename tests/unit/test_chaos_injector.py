@@ -10,9 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 from dd_lightning.experiment.settings.chaos import FaultPlan, RunShape
-from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, NewRows, append
+from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, append
 from dd_lightning.lab.chaos.injector import RunChaos
-from dd_lightning.launch.run import ChaosTargets
+from dd_lightning.launch.local import ChaosTargets
+from dd_lightning.records.tape_parts import NewRows
 
 pytestmark = pytest.mark.unit
 SHAPE = RunShape(
@@ -161,7 +162,7 @@ def test_children_that_are_paused_go_on_with_the_end_of_the_run(monkeypatch):
         def wait(self):
             pass
 
-    module = "dd_lightning.launch.run"
+    module = "dd_lightning.launch.local"
     monkeypatch.setattr(f"{module}.pause", lambda pid, s: stopped.append((pid, s)) or Waker())
     monkeypatch.setattr(f"{module}.resume", went_on.append)
     child = SimpleNamespace(pid=10, exit_code=lambda: None)

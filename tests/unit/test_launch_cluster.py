@@ -8,11 +8,11 @@ import sys
 
 import pytest
 
+from dd_lightning.experiment.running.view import View
 from dd_lightning.launch.clusters import cluster
 from dd_lightning.launch.clusters.cluster import watch_run
 from dd_lightning.launch.clusters.engine import NoAnswer
 from dd_lightning.launch.commands import launch
-from dd_lightning.launch.view import View
 
 pytestmark = pytest.mark.unit
 

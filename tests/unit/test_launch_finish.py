@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from dd_lightning.launch.finish import finish_run
+from dd_lightning.experiment.running.finish import finish_run
 from dd_lightning.records import read_tape
 from dd_lightning.records.tape import TapeWriter
 
@@ -37,7 +37,7 @@ def test_evaluations_get_their_checkpoint_s_time_and_tokens(tmp_path):
         + evaluation("step-1-9.ckpt", 2.5, final=True)
         + '{"file": "step-1-10'  # the evaluator was killed here
     )
-    finish_run(tmp_path, "finished", draw=False)
+    finish_run(tmp_path, "finished")
     first, last = [event for event in read_tape(tmp_path / "tape.jsonl")][-2:]
     assert (first["event"], first["checkpoint_t_s"], first["tokens_merged"]) == (
         "evaluation",
@@ -62,7 +62,7 @@ def test_evaluations_get_their_checkpoint_s_time_and_tokens(tmp_path):
 )
 def test_the_end_is_the_worse_of_what_syncer_and_launcher_saw(tmp_path, written, seen, status):
     write_tape(tmp_path, end=written)
-    finish_run(tmp_path, seen, draw=False)
+    finish_run(tmp_path, seen)
     assert json.loads((tmp_path / "summary.json").read_text())["status"] == status
     assert [event["event"] for event in read_tape(tmp_path / "tape.jsonl")][-1] == "run_end"
 
@@ -71,12 +71,12 @@ def test_a_resumed_run_adds_only_what_is_new(tmp_path):
     write_tape(tmp_path, end="interrupted")
     path = tmp_path / "evaluations.jsonl"
     path.write_text(evaluation("step-1-0.ckpt", 5.5, initial=True))
-    finish_run(tmp_path, "interrupted", draw=False)
+    finish_run(tmp_path, "interrupted")
     tape = TapeWriter(tmp_path / "tape.jsonl")
     tape.write("syncer_start", 12.0, epoch=2, versions=[])  # and killed before it could end
     tape.close()
     path.write_text(path.read_text() + evaluation("step-1-9.ckpt", 2.5, final=True))
-    finish_run(tmp_path, "finished", draw=False)
+    finish_run(tmp_path, "finished")
     assert json.loads((tmp_path / "summary.json").read_text())["loss"]["validation"] == 2.5
     events = list(read_tape(tmp_path / "tape.jsonl"))
     files = [event["file"] for event in events if event["event"] == "evaluation"]

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from dd_lightning.experiment.training.faults.orders import NewRows
-from dd_lightning.launch.jobs.supervision import FOLLOWED_LINES, Supervisor
+from dd_lightning.experiment.running.supervisor import FOLLOWED_LINES, Supervisor
+from dd_lightning.records.tape_parts import NewRows
 
 pytestmark = pytest.mark.unit
 

@@ -9,8 +9,8 @@ import zipfile
 import pytest
 
 from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.host.logs import DataProgress
 from dd_lightning.host.processes import Child
-from dd_lightning.launch.jobs.logs import DataProgress
 from dd_lightning.launch.jobs.starter import ProcessStarter
 from tests.unit.test_launch_settings import resolved
 

@@ -6,9 +6,7 @@ import signal
 
 import pytest
 
-from dd_lightning.host import processes
-from dd_lightning.host.processes import Interrupt
-from dd_lightning.launch.jobs.restarts import (
+from dd_lightning.experiment.running.restarts import (
     CRASH_LOOP,
     DONE,
     GIVE_UP,
@@ -16,7 +14,9 @@ from dd_lightning.launch.jobs.restarts import (
     MOST_BACK_OFF_S,
     RESTART,
 )
-from dd_lightning.launch.jobs.supervision import Supervisor
+from dd_lightning.experiment.running.supervisor import Supervisor
+from dd_lightning.host import interrupt as signals
+from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.syncer.command import MOVED_CODE
 
 pytestmark = pytest.mark.unit
@@ -152,7 +152,7 @@ def test_cancelled_restarts_are_not_due():
 def test_two_signals_at_once_are_one(monkeypatch):
     """A wrapper may pass Ctrl-C on, and a preemption may bring several signals."""
     clock = iter([10.0, 10.01, 12.0])
-    monkeypatch.setattr(processes.time, "monotonic", lambda: next(clock))
+    monkeypatch.setattr(signals.time, "monotonic", lambda: next(clock))
     interrupt = Interrupt()
     interrupt._note(signal.SIGTERM, None)
     interrupt._note(signal.SIGINT, None)

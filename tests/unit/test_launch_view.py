@@ -11,7 +11,7 @@ import sys
 import pytest
 from rich.console import Console
 
-from dd_lightning.launch.view import TableView, View, open_view
+from dd_lightning.experiment.running.view import TableView, View, open_view
 from dd_lightning.records.tape import TAPE, TapeWriter
 from dd_lightning.syncer.status import StatusReport
 from tests.scripted_core import ScriptedCore

@@ -28,8 +28,8 @@ from omegaconf import OmegaConf
 from dd_lightning.launch.commands import launch
 from dd_lightning.launch.commands import run
 from dd_lightning.experiment.settings.tree import check_settings
-from dd_lightning.launch.view import open_view
-from dd_lightning.launch.run import run_locally
+from dd_lightning.experiment.running.view import open_view
+from dd_lightning.launch.local import run_locally
 with initialize_config_module("dd_lightning.conf", version_base="1.3"):
     config = compose("config", ["experiment=demo", "chaos=kill_learner"])
 check_settings(OmegaConf.to_container(config, resolve=True))

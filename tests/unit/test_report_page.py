@@ -13,8 +13,9 @@ from xml.etree import ElementTree
 
 import pytest
 
+from dd_lightning.experiment.run_files import FIGURE_TITLES
 from dd_lightning.lab.report import page, style
-from dd_lightning.lab.report.figures import TITLES, draw_timeline, draw_train_loss, token_parts
+from dd_lightning.lab.report.figures import draw_timeline, draw_train_loss, token_parts
 from dd_lightning.lab.report.page import answer, format_seconds, question, render_run, report_run
 from dd_lightning.lab.report.series import AWAY, HANDING_IN, PAUSED, STEPPING, Series, Span
 from dd_lightning.lab.report.style import DARK, LINES, PALE, PAPER
@@ -26,7 +27,7 @@ from tests.fleet_tapes import fleet_tape
 from tests.tapes import Tape, assert_valid, small_tape
 
 pytestmark = pytest.mark.unit
-DRAWN = set(TITLES) - {"metric", "loss_sets"}  # of a task that has only one loss
+DRAWN = set(FIGURE_TITLES) - {"metric", "loss_sets"}  # of a task that has only one loss
 NASTY = "<b>\"'&"
 
 
@@ -158,7 +159,7 @@ def test_a_ruined_run_leads_with_verdict_loss_and_warnings() -> None:
     assert f"Ruined: {NASTY}" in said and "Finished" not in said
     assert "The training loss rose from 0.675 to 1589" in said
     assert "trouble 0" in said and "2 more" in said and "trouble 6" in rest
-    assert TITLES["loss_time"] not in rest
+    assert FIGURE_TITLES["loss_time"] not in rest
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,11 @@ from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_sett
 from dd_lightning.experiment.settings.tree import at_home, learner_values
 from dd_lightning.settings.masking import mask_output
 
+# The keys of the JSON lines that this program and `task` print for the launcher.
+REFUSED = "refused"  # the message about a wrong setting
+PARAMETERS = "parameters"  # the model's size
+FROZEN = "frozen_parameters"  # the number of weights that are not trained
+AFTER_STDIN = "--after-stdin"  # with this flag, `task` makes the data only once its stdin is closed
 OWN_TASKS = "dd_lightning.tasks."
 
 
@@ -47,7 +52,7 @@ def main(config: Path) -> int:
     except Exception as error:
         if (said := wrong_setting(error)) is None:
             return report_error(error)
-        print(json.dumps({"refused": said}), flush=True)
+        print(json.dumps({REFUSED: said}), flush=True)
         return ExitCode.WRONG_SETTING
     return 0
 

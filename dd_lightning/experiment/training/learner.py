@@ -34,7 +34,7 @@ from lightning.pytorch.strategies import (
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch import nn
 
-from dd_lightning.errors import SettingError, report_error
+from dd_lightning.errors import ExitCode, SettingError, report_error
 from dd_lightning.experiment.settings.site_settings import RUN_DATASET, Share
 from dd_lightning.experiment.settings.tree import (
     GROUPS,
@@ -58,15 +58,13 @@ from dd_lightning.experiment.training.task_cautions import TaskCautions, learner
 from dd_lightning.experiment.training.task_trainer import is_plain, task_trainer
 from dd_lightning.files import write_atomically
 from dd_lightning.host.processes import leave_at_once
-from dd_lightning.launch.clusters.engine import DEVICES
-from dd_lightning.launch.jobs.supervision import FINISHED_CODE, LEFT_CODE, MOVED_CODE
 from dd_lightning.learner.checkpoints import newest_whole, remove, remove_unfinished
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.process.machine import STATE_BYTES
 from dd_lightning.learner.process.stopping import Terminated
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.records.data_account import ACCOUNT
-from dd_lightning.scheduler import is_started_again
+from dd_lightning.scheduler import DEVICES, is_started_again
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.reading import read_struct
 
@@ -76,7 +74,7 @@ CHECKPOINTS = "checkpoints"  # folder of a learner's own, in learners/<id>
 
 
 def main(argv: list[str] | None = None) -> None:
-    """Parse the command line and train; a signal ends it with `MOVED_CODE` or `LEFT_CODE`."""
+    """Parse the command line and train; a signal ends it as `MOVED` or `INTERRUPTED`."""
     parser = make_parser()
     arguments = parser.parse_args(argv)
     if "DD_SYNCER" not in os.environ:
@@ -95,8 +93,8 @@ def main(argv: list[str] | None = None) -> None:
         # take any other code for a crash and kill it while it writes its checkpoint.
         # Under torchrun all end alike, or a scheduler would take another node's pod for complete.
         if own_rank() != 0 and not TorchElasticEnvironment.detect():
-            leave_at_once(FINISHED_CODE)
-        leave_at_once(MOVED_CODE if is_started_again(default=False) else LEFT_CODE)
+            leave_at_once(ExitCode.FINISHED)
+        leave_at_once(ExitCode.MOVED if is_started_again(default=False) else ExitCode.INTERRUPTED)
 
 
 def _stored_settings(file: Path) -> dict[str, Any]:

@@ -31,6 +31,7 @@ from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.commands.export_sources import read_weights
 from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
+from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.experiment.settings.tree import (
     GROUPS,
     Experiment,
@@ -41,6 +42,7 @@ from dd_lightning.experiment.settings.tree import (
     learner_values,
     with_order,
 )
+from dd_lightning.experiment.training.early import AFTER_STDIN, FROZEN, PARAMETERS, REFUSED
 from dd_lightning.experiment.training.task_trainer import (
     accelerator_here,
     is_built_in,
@@ -52,7 +54,6 @@ from dd_lightning.experiment.training.validation import (
     loss_name,
     validation_trainer,
 )
-from dd_lightning.launch.jobs.starter import AFTER_STDIN, CONFIG, FROZEN, PARAMETERS, REFUSED
 from dd_lightning.records.data_account import ACCOUNT
 from dd_lightning.records.lightning_logger import check_targets
 from dd_lightning.settings.masking import mask_output

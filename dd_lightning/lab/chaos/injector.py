@@ -31,7 +31,8 @@ from dd_lightning.experiment.settings.faults import (
     fault_rows,
     proxy_command,
 )
-from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, NewRows, append
+from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, append
+from dd_lightning.records.tape_parts import NewRows
 
 log = logging.getLogger(__name__)
 

@@ -20,19 +20,6 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-TITLES = {  # in the order of the report
-    "metric": "The task's own metric against tokens",
-    "loss_tokens": "Validation loss against tokens",
-    "loss_time": "Validation loss against time",
-    "loss_sets": "Validation loss of each set against tokens",
-    "loss_train": "Training loss of each learner",
-    "agreement": "Agreement of the contributions",
-    "timeline": "Learners, rounds and versions",
-    "bytes_per_second": "Bytes on the wire",
-    "contributors": "Contributors of each merge",
-    "tokens_lost": "Where the tokens went",
-}
-
 
 def write_figures(
     folder: Path, series: Series, tokens: Tokens, summary: Mapping[str, Any]

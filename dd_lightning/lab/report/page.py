@@ -19,8 +19,9 @@ from typing import Any
 import jinja2
 
 from dd_lightning.checksums import DamagedFile
+from dd_lightning.experiment.run_files import FIGURE_TITLES
 from dd_lightning.files import write_atomically
-from dd_lightning.lab.report.figures import TITLES, write_figures
+from dd_lightning.lab.report.figures import write_figures
 from dd_lightning.lab.report.style import for_page
 from dd_lightning.records.overview import link_in_words
 from dd_lightning.records.points import site_of
@@ -281,7 +282,7 @@ def render_run(
         figures = [path for path in figures if path.stem not in ("loss_tokens", "loss_time")]
     who, note = "the syncer's sockets received and sent", ""
     if series.is_data_parallel:
-        left_out = f"{TITLES['agreement']}; {TITLES['contributors']}"
+        left_out = f"{FIGURE_TITLES['agreement']}; {FIGURE_TITLES['contributors']}"
         note = f"Left out, since a data-parallel run has no contributions: {left_out}."
         who = "members sent (up) and received (down), so that each is counted twice"
     compared = (
@@ -327,7 +328,7 @@ def render_run(
         answer=answer(summary, series),
         tiles=dict(numbers[:MOST_TILES]),
         examples=[one | {"jpeg": _picture(folder, one)} for one in series.examples],
-        figures={TITLES[path.stem]: path for path in figures},
+        figures={FIGURE_TITLES[path.stem]: path for path in figures},
         note=note,
         parts=[part for part in parts if part],
         values={

@@ -18,12 +18,17 @@ from lightning.pytorch.plugins.io import TorchCheckpointIO
 from torch import Tensor
 
 from dd_lightning.algorithm.fragments import canonical_name
+from dd_lightning.experiment.running.configs import write_configs
+from dd_lightning.experiment.running.course import Outcome
+from dd_lightning.experiment.running.finish import finish_run
+from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.simulated import StepTimes
 from dd_lightning.experiment.settings.tree import DataParallel, Settings
 from dd_lightning.experiment.training.learner import CHECKPOINTS
 from dd_lightning.experiment.training.task import check_validation
-from dd_lightning.host.processes import Interrupt
+from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.lab.network.link import unshaped
+from dd_lightning.lab.report.page import report_run
 from dd_lightning.lab.simulate.curve_points import CurvePoints
 from dd_lightning.lab.simulate.data_parallel_time import (
     Course,
@@ -38,10 +43,6 @@ from dd_lightning.lab.simulate.ddp.member import MemberProcess, Work
 from dd_lightning.lab.simulate.ddp.ranks import Ranks
 from dd_lightning.lab.simulate.processes import VirtualEvaluator
 from dd_lightning.lab.simulate.time import open_gpu
-from dd_lightning.launch.finish import finish_run
-from dd_lightning.launch.jobs.starter import write_configs
-from dd_lightning.launch.run import Outcome
-from dd_lightning.launch.view import View
 from dd_lightning.records.tape import TAPE, TapeWriter
 from dd_lightning.theta import parameters_sha256
 
@@ -112,7 +113,7 @@ class DataParallelRun:
             finish_run(
                 self._folder,
                 self._outcome.status,
-                draw=self._draw and goes_on,
+                draw=report_run if self._draw and goes_on else None,
                 loggers=self._settings.loggers if goes_on else None,
             )
         self._outcome.was_told_to_end = self._interrupt.requested

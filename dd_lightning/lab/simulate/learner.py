@@ -6,6 +6,7 @@ own `Comm`, driven by events instead of a thread.
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ import lightning.pytorch as pl
 from lightning.pytorch.callbacks import Callback, Checkpoint
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
+from dd_lightning.errors import ExitCode
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.faults.callback import FaultCallback
 from dd_lightning.experiment.training.learner import CHECKPOINTS, train
@@ -22,7 +24,6 @@ from dd_lightning.lab.simulate.network import Session, VirtualNetwork
 from dd_lightning.lab.simulate.processes import VirtualProcess
 from dd_lightning.lab.simulate.start_barrier import StartBarrier
 from dd_lightning.lab.simulate.time import Action, Actor, Event
-from dd_lightning.launch.jobs.supervision import FINISHED_CODE, KILLED_CODE, LEFT_CODE
 from dd_lightning.learner.comm import Attempts, Comm, Delivery
 from dd_lightning.learner.process.stopping import Terminated
 from dd_lightning.learner.session import SLICE_S
@@ -258,7 +259,7 @@ class VirtualLearner(VirtualProcess, Callback):
         self._trainer: pl.Trainer | None = None
         self._shall_leave = False
         self._comm: VirtualComm | None = None
-        self._code = FINISHED_CODE  # once it has ended
+        self._code = ExitCode.FINISHED  # once it has ended
         self._folder.mkdir(parents=True, exist_ok=True)
         self._actor = Actor(self.name, self._play, network.time)
         self._actor.start()
@@ -278,7 +279,7 @@ class VirtualLearner(VirtualProcess, Callback):
         """End it where it stands, as SIGKILL does. It may do so itself."""
         if self._actor.ended:
             return
-        self._code = KILLED_CODE
+        self._code = -signal.SIGKILL
         self._barrier.stop_expecting(self._index)
         if self._comm is not None:
             self._comm.drop()
@@ -370,7 +371,7 @@ class VirtualLearner(VirtualProcess, Callback):
                 callbacks=callbacks,
             )
         except (SIGTERMException, Terminated):  # the second: while joining
-            self._code = LEFT_CODE
+            self._code = ExitCode.INTERRUPTED
         finally:
             self._barrier.stop_expecting(self._index)
 

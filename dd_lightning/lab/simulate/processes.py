@@ -18,12 +18,12 @@ from typing import Any
 
 from torch import Tensor
 
+from dd_lightning.experiment.running.roles import syncer_role
 from dd_lightning.experiment.training.evaluator import Evaluator
 from dd_lightning.host.processes import Child
 from dd_lightning.lab.simulate.network import VirtualNetwork, VirtualSyncerChannel
 from dd_lightning.lab.simulate.shards import FirstChannel, FurtherChannel, Rack, VirtualLink
 from dd_lightning.lab.simulate.time import SYNCER_NEXT, Actor, RandomState
-from dd_lightning.launch.jobs.supervision import KILLED_CODE, syncer_role
 from dd_lightning.protocol.actions import Done
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.defaults.merge_choice import expected_s
@@ -355,7 +355,7 @@ class VirtualSyncer(VirtualProcess):
         if not self.ended:
             return None
         if self._killed:
-            return KILLED_CODE
+            return -signal.SIGKILL
         return EXIT_CODES["failed" if self._outcome is None else self._outcome.status]
 
     def terminate(self) -> None:

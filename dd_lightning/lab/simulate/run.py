@@ -18,12 +18,17 @@ import lightning.pytorch as pl
 from msgspec.structs import replace
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.running.course import Outcome, Run
+from dd_lightning.experiment.running.roles import SYNCER, learner_role, syncer_index, syncer_role
+from dd_lightning.experiment.running.supervisor import SupervisedProcesses, Supervisor
+from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.simulated import JOIN, JoinLeaveSchedule, Move, StepTimes
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.evaluator import INITIAL
 from dd_lightning.experiment.training.task import prepare_task
-from dd_lightning.host.processes import Interrupt
+from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.lab.chaos.injector import RunChaos
+from dd_lightning.lab.report.page import report_run
 from dd_lightning.lab.simulate.curve_points import CurvePoints
 from dd_lightning.lab.simulate.learner import VirtualLearner
 from dd_lightning.lab.simulate.network import VirtualNetwork
@@ -39,16 +44,6 @@ from dd_lightning.lab.simulate.shards import Rack
 from dd_lightning.lab.simulate.stand_in import StandIn
 from dd_lightning.lab.simulate.start_barrier import StartBarrier
 from dd_lightning.lab.simulate.time import VirtualTime, open_gpu
-from dd_lightning.launch.jobs.supervision import (
-    SYNCER,
-    SupervisedProcesses,
-    Supervisor,
-    learner_role,
-    syncer_index,
-    syncer_role,
-)
-from dd_lightning.launch.run import END_STAGE_S, Outcome, Run
-from dd_lightning.launch.view import View
 from dd_lightning.records.tape import TAPE
 from dd_lightning.syncer.best import kept_if_best
 from dd_lightning.syncer.folder import list_checkpoints
@@ -57,6 +52,7 @@ from dd_lightning.syncer.settings import SyncerSettings
 from dd_lightning.theta import put_together, read_checkpoint
 from dd_lightning.transport.addresses import part_folder
 
+END_STAGE_S = 0.5  # of virtual time: how often processes that are ending are looked at
 MOVE_POLL_S = 0.1  # of virtual time: how often a learner that is away is looked for, to leave
 END_REAL_S = 1.5  # of real time, for each of two stages: an interrupted run ends within 5 s
 
@@ -84,7 +80,7 @@ class SimulatedRun:
         open_gpu(settings.experiment.trainer.get("accelerator"))
         self._host = VirtualHost(settings, folder, view, draw)
         prepare = functools.partial(prepare_task, settings.values, data, folder)
-        self._run = Run(settings, folder, prepare, view, self._host, draw)
+        self._run = Run(settings, folder, prepare, view, self._host, report_run if draw else None)
         self.time = self._host.time
 
     def execute(self) -> Outcome:

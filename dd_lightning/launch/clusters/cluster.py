@@ -19,8 +19,13 @@ from typing import Any
 from msgspec import structs
 
 from dd_lightning.commands.status import Asker
+from dd_lightning.experiment.running.configs import write_configs
+from dd_lightning.experiment.running.course import Outcome
+from dd_lightning.experiment.running.roles import SYNCER, learner_role
+from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.host.processes import Interrupt
+from dd_lightning.host.interrupt import Interrupt
+from dd_lightning.host.logs import failure_reason
 from dd_lightning.launch.clusters.engine import (
     Engine,
     NoAnswer,
@@ -29,13 +34,9 @@ from dd_lightning.launch.clusters.engine import (
     forget_jobs,
 )
 from dd_lightning.launch.clusters.syncer_job import about_syncer_job
-from dd_lightning.launch.jobs.logs import failure_reason
-from dd_lightning.launch.jobs.starter import ProcessStarter, write_configs
-from dd_lightning.launch.jobs.supervision import SYNCER, learner_role
+from dd_lightning.launch.jobs.starter import ProcessStarter
 from dd_lightning.launch.jobs.syncers import saving_s
-from dd_lightning.launch.run import Outcome
 from dd_lightning.launch.sweep import read_status
-from dd_lightning.launch.view import View
 from dd_lightning.records.tape import SUMMARY, TAPE
 
 RUNNING = "running"  # an outcome: the launcher has left, the run goes on

@@ -9,14 +9,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
+from dd_lightning.errors import ExitCode
+from dd_lightning.experiment.run_files import CONFIG, KEYS
+from dd_lightning.experiment.running.roles import SYNCER
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.launch.jobs.learner_command import learner_command, learner_identity
-from dd_lightning.launch.jobs.starter import CONFIG
-from dd_lightning.launch.jobs.supervision import FINISHED_CODE, LEFT_CODE, SYNCER
-from dd_lightning.launch.jobs.syncers import KEYS, syncer_arguments
+from dd_lightning.launch.jobs.syncers import syncer_arguments
 from dd_lightning.transport.keys import LEARNER
 
-DEVICES = "DD_DEVICES"  # the GPUs that an engine has booked for a learner: a rank for each
 JOBS = "jobs"  # folder of the run: each job but the head's has a file for its last exit code
 
 
@@ -33,7 +33,11 @@ def failed_jobs(folder: Path) -> dict[str, int]:
     """Exit codes of the learners whose jobs have failed for good, by their ids."""
     said = {file.name: file.read_text().strip() for file in _job_files(folder, LEARNER)}
     codes = {name.removeprefix(f"{LEARNER}-"): int(code) for name, code in said.items() if code}
-    return {one: code for one, code in codes.items() if code not in (FINISHED_CODE, LEFT_CODE)}
+    return {
+        one: code
+        for one, code in codes.items()
+        if code not in (ExitCode.FINISHED, ExitCode.INTERRUPTED)
+    }
 
 
 def forget_jobs(folder: Path) -> None:

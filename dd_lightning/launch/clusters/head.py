@@ -20,20 +20,17 @@ from pathlib import Path
 import yaml
 
 from dd_lightning.errors import ExitCode, report_error
+from dd_lightning.experiment.run_files import CONFIG
+from dd_lightning.experiment.running.course import Run
+from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.tree import LAST, check_settings
 from dd_lightning.host.processes import leave_at_once
 from dd_lightning.host.users import writing_privately
+from dd_lightning.lab.report.page import report_run
 from dd_lightning.launch.clusters.engine import ended_jobs
 from dd_lightning.launch.clusters.other_syncers import OtherSyncers
-from dd_lightning.launch.jobs.starter import CONFIG
-from dd_lightning.launch.jobs.supervision import (
-    FINISHED_CODE,
-    LEFT_CODE,
-    MOVED_CODE,
-)
-from dd_lightning.launch.run import LocalHost, Run
+from dd_lightning.launch.local import LocalHost
 from dd_lightning.launch.sweep import read_run, read_status
-from dd_lightning.launch.view import View
 from dd_lightning.records.tape import TAPE
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.settings.masking import mask_output
@@ -57,7 +54,7 @@ def main(folder: Path) -> int:
     view = View(folder)
     host = HeadHost(settings, folder, view.say)
     try:
-        outcome = Run(settings, folder, host.starter.prepare, view, host).execute()
+        outcome = Run(settings, folder, host.prepare, view, host, report_run).execute()
         return ExitCode[outcome.status.upper()]
     except ValueError as error:  # of the task, which this machine checks again
         return report_error(error)
@@ -81,7 +78,7 @@ class HeadHost(LocalHost):
     def expects_learners(self) -> bool:
         """Until all of their jobs have ended for good. Raises OSError where all have failed."""
         codes = ended_jobs(self._folder, self._settings.learner_ids)
-        if codes is not None and not {FINISHED_CODE, LEFT_CODE} & {*codes}:
+        if codes is not None and not {ExitCode.FINISHED, ExitCode.INTERRUPTED} & {*codes}:
             raise OSError(f"every learner has failed, with exit codes {codes}; see their logs")
         return codes is None
 
@@ -97,7 +94,7 @@ class HeadHost(LocalHost):
         for problem in self._end_in_stages([list(children.values())]):
             self._say(problem)
         self._say("told to go: the run goes on with the next start of this job")
-        leave_at_once(MOVED_CODE)
+        leave_at_once(ExitCode.MOVED)
 
 
 if __name__ == "__main__":

@@ -7,10 +7,10 @@ import time
 from pathlib import Path
 
 from dd_lightning.errors import ExitCode
+from dd_lightning.experiment.run_files import KEYS
+from dd_lightning.experiment.running.roles import syncer_role
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.launch.clusters.engine import syncer_job
-from dd_lightning.launch.jobs.supervision import syncer_role
-from dd_lightning.launch.jobs.syncers import KEYS
 from dd_lightning.transport.addresses import locate, part_folder
 from dd_lightning.transport.keys import OPERATOR, key_file, load_dial_keys
 from dd_lightning.transport.learner_channel import OperatorChannel

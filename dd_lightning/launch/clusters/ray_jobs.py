@@ -21,17 +21,13 @@ from ray import exceptions
 from ray.util.placement_group import get_placement_group, placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+from dd_lightning.errors import ExitCode
+from dd_lightning.experiment.running.restarts import RESTART, Restarts
 from dd_lightning.files import write_atomically
-from dd_lightning.host.processes import (
-    MOST_LEAVE_S,
-    Child,
-    end_learners,
-    scrubbed_environment,
-)
-from dd_lightning.launch.jobs.restarts import RESTART, Restarts
-from dd_lightning.launch.jobs.supervision import FINISHED_CODE, MOVED_CODE
+from dd_lightning.host.ending import MOST_LEAVE_S, end_learners
+from dd_lightning.host.processes import Child, scrubbed_environment
 
-EVICTED = (MOVED_CODE, -signal.SIGTERM)
+EVICTED = (ExitCode.MOVED, -signal.SIGTERM)
 LOST = (  # how Ray tells of a task whose node or worker is gone
     exceptions.NodeDiedError,
     exceptions.WorkerCrashedError,
@@ -185,7 +181,7 @@ class Job:
             while True:
                 (done,), running = ray.wait(running)
                 code, seconds = ray.get(done)
-                if code != FINISHED_CODE or not running:
+                if code != ExitCode.FINISHED or not running:
                     return code, seconds
         except KeyboardInterrupt:  # the parts are cancelled with this task, and are saving
             ray.wait(running, num_returns=len(running), timeout=MOST_LEAVE_S)

@@ -17,14 +17,15 @@ import ray
 
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.job_sizes import with_learner_memory
+from dd_lightning.experiment.running.roles import SYNCER, learner_role, syncer_role
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.host.cores import CORES
-from dd_lightning.host.processes import MOST_LEAVE_S
-from dd_lightning.launch.clusters.engine import DEVICES, JOBS, RunProcesses, learner_job, syncer_job
+from dd_lightning.host.ending import MOST_LEAVE_S
+from dd_lightning.launch.clusters.engine import JOBS, RunProcesses, learner_job, syncer_job
 from dd_lightning.launch.clusters.ray_jobs import Job, Nodes, ProcessDied
 from dd_lightning.launch.clusters.syncer_job import syncer_options
-from dd_lightning.launch.jobs.supervision import SYNCER, learner_role, syncer_role
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
+from dd_lightning.scheduler import DEVICES
 
 log = logging.getLogger(__name__)
 FOLDER = "ray"  # of logs

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.running.roles import LEARNER_PREFIX, SYNCER, learner_role
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.files import write_atomically
 from dd_lightning.host.cores import CORES
@@ -38,7 +39,6 @@ from dd_lightning.launch.clusters.slurm_scripts import (
     BatchScripts,
     sbatch_arguments,
 )
-from dd_lightning.launch.jobs.supervision import LEARNER_PREFIX, SYNCER, learner_role
 
 COMMAND_S = 60.0  # for an answer of Slurm
 FOLDER = "slurm"

@@ -16,11 +16,11 @@ from typing import Any
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.experiment.job_sizes import with_learner_memory
+from dd_lightning.experiment.running import restarts
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.host.processes import MOST_LEAVE_S
+from dd_lightning.host.ending import MOST_LEAVE_S
 from dd_lightning.launch.clusters.engine import RunProcesses, learner_job, syncer_job
 from dd_lightning.launch.clusters.syncer_job import syncer_options
-from dd_lightning.launch.jobs import restarts
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
 
 HEAD = "syncer"  # the name of the syncer's script and log

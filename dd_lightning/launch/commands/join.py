@@ -25,7 +25,7 @@ from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import ExitCode, SettingError, report_error
 from dd_lightning.experiment.settings.site_settings import parse_entry
 from dd_lightning.files import local_path
-from dd_lightning.host.processes import Interrupt
+from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.launch.sites import background
 from dd_lightning.launch.sites.local_site import rank_in_job
 from dd_lightning.launch.sites.runner import SiteRunner

@@ -33,7 +33,17 @@ from dd_lightning.errors import (
     refused_by_disk,
     wants_traceback,
 )
-from dd_lightning.experiment.run_files import claim_folder
+from dd_lightning.experiment.run_files import CONFIG, JOB, claim_folder
+from dd_lightning.experiment.running.configs import make_folders
+from dd_lightning.experiment.running.course import Outcome
+from dd_lightning.experiment.running.view import (
+    SHOWS_DETAILS,
+    View,
+    last_line,
+    next_lines,
+    open_view,
+    result_lines,
+)
 from dd_lightning.experiment.settings.command_line import (
     check_command_line,
     check_learners,
@@ -57,18 +67,18 @@ from dd_lightning.experiment.settings.tree import (
     with_order,
 )
 from dd_lightning.extras import missing_extra
-from dd_lightning.host.processes import leave_at_once
+from dd_lightning.host.processes import ChildFailed, leave_at_once
 from dd_lightning.lab.commands.shared_flags import as_settings
 from dd_lightning.lab.report.aim_view import with_choices
 from dd_lightning.lab.report.code_versions import record_code
-from dd_lightning.lab.report.measures import JOB, StudyPlan, check_objective, objective_of
+from dd_lightning.lab.report.measures import StudyPlan, check_objective, objective_of
 from dd_lightning.lab.report.stored_settings import only_draws
 from dd_lightning.launch import sweep
 from dd_lightning.launch.clusters.cluster import RUNNING, engine_of, submit_run, watch_run
 from dd_lightning.launch.clusters.engine import NoAnswer
 from dd_lightning.launch.jobs.devices import take_gpu_for_job
-from dd_lightning.launch.jobs.starter import CONFIG, ChildFailed, close_fork_server
-from dd_lightning.launch.jobs.syncers import make_folders
+from dd_lightning.launch.jobs.starter import close_fork_server
+from dd_lightning.launch.local import run_locally
 from dd_lightning.launch.resuming.extension import (
     changes_in,
     refuse_unknown,
@@ -84,16 +94,7 @@ from dd_lightning.launch.resuming.resumed_changes import (
     record,
 )
 from dd_lightning.launch.resuming.takeover import follow_mirror, provide_key, take_over
-from dd_lightning.launch.run import Outcome, run_locally
 from dd_lightning.launch.sweep import read_run
-from dd_lightning.launch.view import (
-    SHOWS_DETAILS,
-    View,
-    last_line,
-    next_lines,
-    open_view,
-    result_lines,
-)
 from dd_lightning.records.loggers import archive_aim_run
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output

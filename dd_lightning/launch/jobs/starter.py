@@ -19,19 +19,9 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.settings.tree import Settings, learner_values, parse_listen
-from dd_lightning.experiment.training.early import package_of
-from dd_lightning.files import taking_turns, write_atomically
-from dd_lightning.host.cores import usable_cores
-from dd_lightning.host.gpus import showing_only
-from dd_lightning.host.processes import Child, Interrupt, scrubbed_environment
-from dd_lightning.host.users import close_to_others, make_own_folder, users_umask
-from dd_lightning.launch.jobs.devices import COUNT, PROBLEM, deal_gpus, visible_gpus
-from dd_lightning.launch.jobs.forks import PYTHON, ForkServer
-from dd_lightning.launch.jobs.learner_command import learner_command, learner_identity
-from dd_lightning.launch.jobs.logs import DataProgress
-from dd_lightning.launch.jobs.patience import AT_START_BYTES, Patience
-from dd_lightning.launch.jobs.supervision import (
+from dd_lightning.experiment.run_files import CONFIG, CUTS, KEYS
+from dd_lightning.experiment.running.configs import write_configs
+from dd_lightning.experiment.running.roles import (
     EVALUATOR,
     LEARNER_PREFIX,
     PROXY,
@@ -39,28 +29,38 @@ from dd_lightning.launch.jobs.supervision import (
     syncer_index,
     syncer_role,
 )
-from dd_lightning.launch.jobs.syncers import KEYS, SYNCER_CONFIG, make_folders, syncer_arguments
+from dd_lightning.experiment.settings.tree import Settings, learner_values, parse_listen
+from dd_lightning.experiment.training.early import (
+    AFTER_STDIN,
+    FROZEN,
+    PARAMETERS,
+    REFUSED,
+    package_of,
+)
+from dd_lightning.files import write_atomically
+from dd_lightning.host.cores import usable_cores
+from dd_lightning.host.forks import PYTHON, ForkServer
+from dd_lightning.host.gpus import showing_only
+from dd_lightning.host.interrupt import Interrupt
+from dd_lightning.host.logs import DataProgress
+from dd_lightning.host.patience import AT_START_BYTES, Patience
+from dd_lightning.host.processes import Child, ChildFailed, scrubbed_environment
+from dd_lightning.host.users import close_to_others, make_own_folder, users_umask
+from dd_lightning.launch.jobs.devices import COUNT, PROBLEM, deal_gpus, visible_gpus
+from dd_lightning.launch.jobs.learner_command import learner_command, learner_identity
+from dd_lightning.launch.jobs.syncers import syncer_arguments
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
 from dd_lightning.protocol.config import AUTO
-from dd_lightning.settings.yaml_files import write_stored
 from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.transport.addresses import Address, held_pair
 from dd_lightning.transport.keys import (
     LEARNER,
-    OPERATOR,
-    SYNCER_FILE,
     key_file,
     make_user_key,
-    new_keys,
 )
 
-CONFIG = "config.yaml"  # of the whole run, resolved
 PROXY_CONFIG = "proxy.json"
 PREPARE = "prepare"  # name of the process that checks the task and makes its data
-REFUSED = "refused"  # what that process says of a wrong setting
-PARAMETERS = "parameters"  # what that process says of the model's size
-FROZEN = "frozen_parameters"  # and of the weights that are not trained
-AFTER_STDIN = "--after-stdin"  # its flag: it makes the data only once its stdin is closed
 PRELOADED = (
     "torch",
     "lightning.pytorch",
@@ -71,28 +71,7 @@ PRELOADED = (
 )
 EARLY = "dd_lightning.experiment.training.early"  # runs while torch and Lightning are imported
 PRELOADED_BESIDE_SCRIPT = ("torch", "dd_lightning.syncer.run")
-CUTS = "cuts"  # folder of consistent cuts, the syncer's and each learner's
 READY_POLL_S = 0.05
-
-
-class ChildFailed(RuntimeError):
-    """A process ended, or did not get ready; the message has its reason and the end of its log."""
-
-    def __init__(self, child: Child, said: str = "") -> None:
-        said = ": ".join(filter(None, (said or child.description(), child.reason())))
-        super().__init__(f"{said}; end of {child.log}:\n{child.tail()}")
-
-
-def write_configs(settings: Settings, folder: Path) -> None:
-    """Write what the processes read: `config.yaml`, `syncer.yaml` and the keys, if any."""
-    make_own_folder(folder)
-    with taking_turns(folder / CONFIG):
-        make_folders(folder, settings.experiment.syncers)
-        write_stored(folder / CONFIG, settings.values)
-        write_stored(folder / SYNCER_CONFIG, settings.syncer.to_dict())
-    if settings.launcher.keys and not (folder / KEYS / SYNCER_FILE).exists():
-        may_join = [str(index) for index in range(settings.syncer.num_data_slots)]
-        new_keys(folder / KEYS, list(settings.launcher.sites or may_join), OPERATOR)
 
 
 class ProcessStarter:

@@ -10,24 +10,14 @@ import contextlib
 import json
 from pathlib import Path
 
+from dd_lightning.experiment.run_files import KEYS, SYNCER_CONFIG
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.protocol.saving.checkpoint_interval import DISK_RATE
 from dd_lightning.syncer.folder import list_checkpoints
-from dd_lightning.transport.addresses import PORTS_A_SYNCER, part_folder, parts_in, with_later_port
+from dd_lightning.transport.addresses import PORTS_A_SYNCER, parts_in, with_later_port
 from dd_lightning.transport.keys import ALLOWED_FILE, SYNCER_FILE
 
-SYNCER_CONFIG = "syncer.yaml"  # what the syncers are started with
-KEYS = "keys"  # folder, where launcher.keys=true
 LAST_WRITES = 4  # a checkpoint that is under way and the last one, and both to the mirror
-
-
-def make_folders(run: Path, count: int) -> None:
-    """Make the folders of several syncers, by which all commands know how many the run has."""
-    if count <= 1:
-        return
-    for index in range(count):
-        folder = part_folder(run, index, count) if index else run
-        (folder / "syncer").mkdir(parents=True, exist_ok=True)
 
 
 def saving_s(run: Path) -> float:

@@ -16,6 +16,7 @@ from typing import Any
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.run_files import CONFIG, SYNCER_CONFIG
 from dd_lightning.experiment.settings.permissions import FILES, May, permissions_of
 from dd_lightning.experiment.settings.syncer_settings import (
     set_value,
@@ -26,8 +27,6 @@ from dd_lightning.experiment.settings.syncer_settings import (
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.steering import is_among, is_steerable, of_site
 from dd_lightning.files import appearing, sync_folder, taking_turns
-from dd_lightning.launch.jobs.starter import CONFIG
-from dd_lightning.launch.jobs.syncers import SYNCER_CONFIG
 from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records.tape import SUMMARY

@@ -14,9 +14,9 @@ import yaml
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import OutageError, SettingError
+from dd_lightning.experiment.run_files import CONFIG, SYNCER_CONFIG
+from dd_lightning.experiment.running.configs import make_folders
 from dd_lightning.files import local_path, write_atomically
-from dd_lightning.launch.jobs.starter import CONFIG
-from dd_lightning.launch.jobs.syncers import SYNCER_CONFIG, make_folders
 from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.masking import bare_url
 from dd_lightning.settings.overrides import setting_as_typed

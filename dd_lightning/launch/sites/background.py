@@ -14,9 +14,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dd_lightning.errors import ExitCode, OutageError
+from dd_lightning.host.ending import LEAVE_S
+from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.host.locks import are_supported, try_lock
-from dd_lightning.host.processes import LEAVE_S, Interrupt
-from dd_lightning.launch.jobs.logs import failure_reason
+from dd_lightning.host.logs import failure_reason
 from dd_lightning.launch.sites.runner import POLL_S, STOP, SiteRunner
 from dd_lightning.scheduler import RETURNS
 

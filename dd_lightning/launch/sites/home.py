@@ -17,6 +17,9 @@ from typing import Any
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import ExitCode, SettingError
+from dd_lightning.experiment.run_files import CONFIG, KEYS
+from dd_lightning.experiment.running.course import WATCH_S, Outcome, Run
+from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.script_arguments import command_line
 from dd_lightning.experiment.settings.site_settings import (
     SITES,
@@ -28,15 +31,12 @@ from dd_lightning.experiment.settings.site_settings import (
 )
 from dd_lightning.experiment.settings.tree import Settings, check_site
 from dd_lightning.files import remove_partials, taking_turns, write_atomically
+from dd_lightning.lab.report.page import report_run
 from dd_lightning.launch.clusters.head import HeadHost
-from dd_lightning.launch.jobs.starter import CONFIG
-from dd_lightning.launch.jobs.syncers import KEYS
-from dd_lightning.launch.run import WATCH_S, Outcome, Run
 from dd_lightning.launch.sites.changes import write_changes
 from dd_lightning.launch.sites.site_file import FOLDER, SiteFile, site_path, write_site_file
 from dd_lightning.launch.sites.ssh import ATTACH, CHECK, STOP, SshSite
 from dd_lightning.launch.sites.syncer_file import write_syncer_files
-from dd_lightning.launch.view import View
 from dd_lightning.records.site_reports import STATES, UNREACHED, final_report
 from dd_lightning.records.tape import TAPE, read_recent
 from dd_lightning.scheduler import is_started_again
@@ -62,7 +62,7 @@ def run_at_sites(settings: Settings, folder: Path, view: View) -> Outcome:
     if uses_ssh and not shutil.which("".join(shlex.split(command)[:1])):
         raise refuse("launcher.ssh_command", command, "OpenSSH's client", "Install it.")
     host = HomeHost(settings, folder, view.say)
-    return Run(settings, folder, host.starter.prepare, view, host).execute()
+    return Run(settings, folder, host.prepare, view, host, report_run).execute()
 
 
 class HomeHost(HeadHost):

@@ -13,10 +13,10 @@ import shutil
 import sys
 from pathlib import Path
 
-from dd_lightning.commands.doctor import THREAD_VARIABLES
+from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.experiment.settings.tree import Experiment
+from dd_lightning.host.processes import THREAD_VARIABLES
 from dd_lightning.launch.jobs.learner_command import learner_identity
-from dd_lightning.launch.jobs.starter import CONFIG
 from dd_lightning.launch.sites.site_file import (
     SUFFIX,
     SiteFile,

@@ -18,15 +18,17 @@ from functools import cached_property
 from pathlib import Path
 
 from dd_lightning.errors import ExitCode, OutageError, SettingError
-from dd_lightning.host.processes import LEAVE_S, Child, Interrupt, end_learners
-from dd_lightning.launch.clusters.engine import NoAnswer
-from dd_lightning.launch.jobs.learner_command import learner_command
-from dd_lightning.launch.jobs.logs import NewLines
-from dd_lightning.launch.jobs.restarts import (
+from dd_lightning.experiment.running.restarts import (
     FINAL,
     RESTART,
     Restarts,
 )
+from dd_lightning.host.ending import LEAVE_S, end_learners
+from dd_lightning.host.interrupt import Interrupt
+from dd_lightning.host.logs import NewLines
+from dd_lightning.host.processes import Child
+from dd_lightning.launch.clusters.engine import NoAnswer
+from dd_lightning.launch.jobs.learner_command import learner_command
 from dd_lightning.launch.sites.local_site import LocalSite, show
 from dd_lightning.launch.sites.scheduler_job import SchedulerJob
 from dd_lightning.launch.sites.site_file import (

@@ -8,17 +8,17 @@ import time
 import msgspec
 
 from dd_lightning.errors import ExitCode, OutageError, SettingError
-from dd_lightning.experiment.settings.chaos import FaultPlan
-from dd_lightning.experiment.settings.network import WanProfile
-from dd_lightning.experiment.settings.tree import NO_NETWORK, Experiment, Settings, run_shape
-from dd_lightning.launch.clusters.cluster import ASK_ENGINE_MOST_S, ASK_ENGINE_S, engine_of
-from dd_lightning.launch.clusters.engine import NoAnswer, RunProcesses, ended_jobs, learner_job
-from dd_lightning.launch.jobs.logs import failure_reason
-from dd_lightning.launch.jobs.restarts import (
+from dd_lightning.experiment.running.restarts import (
     CRASH_LOOP,
     QUICK_CRASH_S,
 )
-from dd_lightning.launch.jobs.supervision import learner_role
+from dd_lightning.experiment.running.roles import learner_role
+from dd_lightning.experiment.settings.chaos import FaultPlan
+from dd_lightning.experiment.settings.network import WanProfile
+from dd_lightning.experiment.settings.tree import NO_NETWORK, Experiment, Settings, run_shape
+from dd_lightning.host.logs import failure_reason
+from dd_lightning.launch.clusters.cluster import ASK_ENGINE_MOST_S, ASK_ENGINE_S, engine_of
+from dd_lightning.launch.clusters.engine import NoAnswer, RunProcesses, ended_jobs, learner_job
 from dd_lightning.launch.sites.local_site import LocalSite
 from dd_lightning.launch.sites.uplink import Uplink
 from dd_lightning.protocol.config import SyncerConfig

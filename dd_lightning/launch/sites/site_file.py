@@ -11,6 +11,8 @@ import msgspec
 import yaml
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.run_files import KEYS
+from dd_lightning.experiment.running.configs import make_folders
 from dd_lightning.experiment.settings.permissions import (
     OPTIMIZER,
     May,
@@ -31,7 +33,6 @@ from dd_lightning.experiment.settings.syncer_settings import value_at
 from dd_lightning.experiment.settings.tree import Experiment, check_site, is_streamed
 from dd_lightning.experiment.training.steering import has_one_rate
 from dd_lightning.files import write_atomically
-from dd_lightning.launch.jobs.syncers import KEYS, make_folders
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import checksum_line, read_checked
 from dd_lightning.stored.site_file import FORMAT, KNOWN_FORMATS, migrate_site_file

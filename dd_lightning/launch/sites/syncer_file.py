@@ -15,10 +15,11 @@ from typing import Any
 import msgspec
 
 from dd_lightning.errors import ExitCode, SettingError
+from dd_lightning.experiment.run_files import KEYS, SYNCER_CONFIG
+from dd_lightning.experiment.running.restarts import RESTART, Restarts
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.host.processes import Child, Interrupt, scrubbed_environment
-from dd_lightning.launch.jobs.restarts import RESTART, Restarts
-from dd_lightning.launch.jobs.syncers import KEYS, SYNCER_CONFIG
+from dd_lightning.host.interrupt import Interrupt
+from dd_lightning.host.processes import Child, scrubbed_environment
 from dd_lightning.launch.sites.site_file import FOLDER, write_private
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_checked

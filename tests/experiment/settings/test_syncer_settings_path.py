@@ -8,12 +8,12 @@ import pytest
 
 import dd_lightning
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.settings.command_line import check_command_line, with_open_keys
 from dd_lightning.experiment.settings.site_settings import with_sites
 from dd_lightning.experiment.settings.syncer_settings import ALIASES, OPEN, REFUSED, value_at
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.launch.commands.run import to_overrides
-from dd_lightning.launch.jobs.starter import write_configs
 from dd_lightning.launch.resuming.extension import changes_in, store_changes, without_effect
 from dd_lightning.launch.sweep import read_run
 from dd_lightning.protocol.config import SyncerConfig

@@ -9,12 +9,12 @@ from unittest.mock import Mock
 import pytest
 
 from dd_lightning.errors import ExitCode
+from dd_lightning.experiment.running.restarts import GIVE_UP, MOST_FAILED_STARTS, RESTART, Restarts
+from dd_lightning.experiment.running.supervisor import Supervisor
 from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.host.logs import failure_reason
 from dd_lightning.launch.clusters.engine import RunProcesses
 from dd_lightning.launch.clusters.slurm_scripts import FATE_FILE, BatchScripts
-from dd_lightning.launch.jobs.logs import failure_reason
-from dd_lightning.launch.jobs.restarts import GIVE_UP, MOST_FAILED_STARTS, RESTART, Restarts
-from dd_lightning.launch.jobs.supervision import Supervisor
 from dd_lightning.launch.sites.runner import SiteRunner
 from dd_lightning.transport.addresses import free_pair
 from tests.unit.test_launch_settings import resolved

@@ -3,11 +3,11 @@
 import pytest
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.launch.clusters.engine import ended_jobs, learner_job, syncer_job
 from dd_lightning.launch.clusters.other_syncers import OtherSyncers
 from dd_lightning.launch.clusters.syncer_job import syncer_options
-from dd_lightning.launch.jobs.starter import write_configs
 from dd_lightning.launch.jobs.syncers import syncer_arguments
 from dd_lightning.syncer.settings import parse
 from tests.sites import write_run

@@ -9,7 +9,7 @@ import torch
 from dd_lightning.commands import doctor, rehearsal
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.host import gpus
-from dd_lightning.host.processes import Interrupt
+from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.launch.commands import run
 from dd_lightning.launch.jobs import devices
 from dd_lightning.launch.jobs.starter import ProcessStarter

@@ -5,10 +5,10 @@ from types import ModuleType
 
 import pytest
 
+from dd_lightning.experiment.running.course import Outcome
 from dd_lightning.lab.report.code_versions import record_code, version_names
 from dd_lightning.launch.commands import launch as app
 from dd_lightning.launch.resuming.own_code import own_code, reread_code
-from dd_lightning.launch.run import Outcome
 from tests.lab.report.test_fair_studies import add_run, read
 from tests.sweeps import MadeUpRuns
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dd_lightning.errors import ExitCode
-from dd_lightning.host.processes import Interrupt
+from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.launch.sites.runner import SiteRunner
 from dd_lightning.launch.sites.site_file import FileWatch
 from dd_lightning.launch.sites.uplink import Uplink

@@ -12,6 +12,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 
+from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.settings.permissions import JOB_OPTIONS, May, keys_with
 from dd_lightning.experiment.settings.site_settings import OVERRIDABLE, Site, parse_entry
 from dd_lightning.experiment.settings.syncer_settings import syncer_key
@@ -21,7 +22,6 @@ from dd_lightning.experiment.training.steering import STEERABLE, is_among
 from dd_lightning.experiment.training.task import build_data
 from dd_lightning.launch.commands import launch
 from dd_lightning.launch.jobs.learner_command import learner_command
-from dd_lightning.launch.jobs.starter import write_configs
 from dd_lightning.launch.jobs.syncers import syncer_arguments
 from dd_lightning.launch.sites.home import HomeHost
 from dd_lightning.launch.sites.runner import SiteRunner

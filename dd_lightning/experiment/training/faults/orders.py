@@ -4,17 +4,13 @@ each other by files."""
 from __future__ import annotations
 
 import contextlib
-import errno
 import json
 import os
 import signal
 import subprocess
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-
-from dd_lightning.records.tape_parts import read_lines
 
 # --- Stopping a process for a while ---------------------------------------------------------------
 
@@ -53,29 +49,3 @@ def append(path: Path, row: Mapping[str, Any]) -> None:
         file.write(json.dumps(row).encode() + b"\n")
         file.flush()
         os.fsync(file.fileno())
-
-
-@dataclass(slots=True)
-class NewRows:
-    """Reads the lines that were added to a file, or to a tape, since the last call.
-
-    Args:
-        offset: bytes to skip.
-        wanted: beginnings of the lines to read; others are passed over.
-    """
-
-    path: Path
-    offset: int = 0
-    wanted: tuple[bytes, ...] = (b"",)
-
-    def read(self) -> list[dict[str, Any]]:
-        """New whole lines; none where there is no file (yet)."""
-        lines = []
-        try:
-            for line in read_lines(self.path, self.offset):
-                self.offset += len(line)
-                lines += [line] if line.startswith(self.wanted) else []
-        except OSError as error:
-            if error.errno not in (errno.ENOENT, errno.ESTALE):  # on NFS: it was just replaced
-                raise
-        return [json.loads(line) for line in lines]

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import yaml
 
-from dd_lightning.lab.report.page import report_run
-from dd_lightning.launch.jobs.starter import CONFIG
+from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.records.loggers import close_logs, follow_tape
 from dd_lightning.records.running_summary import read_record, read_results
 from dd_lightning.records.summary import write_summary
@@ -31,23 +30,24 @@ LOGGERS_S = 60.0  # for all loggers together; what is left then is given up, wit
 def finish_run(
     folder: Path,
     status: str,
-    draw: bool = True,
+    draw: Callable[[Path], object] | None = None,
     events: Sequence[Mapping[str, Any]] = (),
     loggers: Mapping[str, Mapping[str, Any]] | None = None,
 ) -> None:
-    """Complete the tape, write `summary.json` and (if `draw`) figures and report.
+    """Complete the tape, write `summary.json` and perhaps the report.
 
     Args:
         status: finished | failed | interrupted, as the launcher saw it.
+        draw: writes the summary, the figures and the report of a folder.
         events: more for the tape: the faults.
         loggers: get the end of the run too, with summary and figures.
     """
     if not (folder / TAPE).exists():
         return  # the syncer did not get so far; its log says why
     _complete_tape(folder, status, events)
-    if draw:
+    if draw is not None:
         try:
-            report_run(folder)
+            draw(folder)
         except ImportError as error:  # the summary is written by then
             log.warning("no figures and no report.html: %s", error)
     else:

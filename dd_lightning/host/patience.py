@@ -12,11 +12,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from dd_lightning.protocol.saving.checkpoint_interval import DISK_RATE
-
 AT_START_BYTES = 1 << 18  # more than a process that hangs before it serves writes to its log
 AT_END_BYTES = 1 << 25  # more than one that only serves writes to its status and its tape
 WRITTEN_BYTES = 1 << 20  # more than a learner that saves nothing writes to its log
+FLUSH_RATE = 200e6  # bytes a second, at which the kernel is expected to empty its page cache
 MOST_CACHED_BYTES = 1 << 38  # that the kernel may still have to write when a file is complete
 
 
@@ -98,5 +97,5 @@ class Patience:
             cached = min(max(0, written - self._written_before), MOST_CACHED_BYTES)
             self._seen = moved
             self._written = written
-            self._until_s = max(self._until_s, now + self._timeout_s + cached / DISK_RATE)
+            self._until_s = max(self._until_s, now + self._timeout_s + cached / FLUSH_RATE)
         return now > self._until_s

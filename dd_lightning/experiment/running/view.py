@@ -20,8 +20,7 @@ from rich.console import Console
 from rich.live import Live
 
 from dd_lightning.errors import some_names
-from dd_lightning.experiment.training.faults.orders import NewRows
-from dd_lightning.launch.jobs.starter import CONFIG
+from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.records.live import LINE_WIDTH, plain_line, render, split_learner
 from dd_lightning.records.loggers import STATES
 from dd_lightning.records.overview import TimeLeft, overview
@@ -29,7 +28,7 @@ from dd_lightning.records.points import site_of
 from dd_lightning.records.quality import example_lines, metric_line
 from dd_lightning.records.summary import total_of
 from dd_lightning.records.tape import EVALUATIONS, PAGE, SUMMARY, TAPE, read_evaluations
-from dd_lightning.records.tape_parts import uncompressed
+from dd_lightning.records.tape_parts import NewRows, uncompressed
 from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.settings.yaml_files import read_stored
 

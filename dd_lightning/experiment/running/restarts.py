@@ -2,7 +2,7 @@
 
 A batch script asks it as a program, with the exit code and the seconds of each start so far:
 
-    python -m dd_lightning.launch.jobs.restarts MAX_RESTARTS RESTART_AFTER_S CODE:SECONDS ...
+    python -m dd_lightning.experiment.running.restarts MAX_RESTARTS RESTART_AFTER_S CODE:SECONDS ...
 
 That prints the seconds to wait before the next start, or exits with 1 where none follows.
 """

@@ -15,32 +15,18 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dd_lightning.errors import REPLACED, ExitCode
-from dd_lightning.experiment.training.faults.orders import NewRows
+from dd_lightning.experiment.running.restarts import GIVE_UP, RESTART, Restarts
+from dd_lightning.experiment.running.roles import (
+    EVALUATOR,
+    LEARNER_PREFIX,
+    PROXY,
+    SYNCER,
+    learner_role,
+    syncer_index,
+)
 from dd_lightning.host.processes import Child
-from dd_lightning.launch.jobs.restarts import GIVE_UP, RESTART, Restarts
-from dd_lightning.launch.jobs.restarts import MOST_BACK_OFF_S as MOST_BACK_OFF_S
 from dd_lightning.protocol.safeguards.health import KEPT_OUT
-from dd_lightning.records.tape_parts import uncompressed
-
-SYNCER, PROXY, EVALUATOR = "syncer", "proxy", "evaluator"
-LEARNER_PREFIX = "learner "
-
-
-def syncer_role(index: int) -> str:
-    """The role of the syncer with this number, from 0: "syncer", "syncer 1" and so on."""
-    return f"{SYNCER} {index}" if index else SYNCER
-
-
-def syncer_index(role: str) -> int | None:
-    """The number of the syncer that has this role; None for any other process."""
-    kind, _, number = role.partition(" ")
-    return int(number or 0) if kind == SYNCER else None
-
-
-def learner_role(learner: str) -> str:
-    """The role of the learner with this id."""
-    return f"{LEARNER_PREFIX}{learner}"
-
+from dd_lightning.records.tape_parts import NewRows, uncompressed
 
 # -------------------------------------------------------------------------------------------------
 # How far each process has come, and what to do when it ends. No process in here.
