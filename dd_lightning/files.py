@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import errno
 import glob
+import logging
 import os
 import re
 import secrets
@@ -18,8 +19,10 @@ from urllib.parse import unquote
 from dd_lightning.errors import OutageError, SettingError, storage_error
 from dd_lightning.host import locks
 
+log = logging.getLogger(__name__)
 PARTIAL = ".partial"  # end of the name under which a file is written
 TURN_S = 3600.0  # how long a command waits for another one that changes the same file
+QUIET_S = 5.0  # a longer wait is announced
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2  # of renameat2(2)
 # one slash is enough, since `Path` makes one of two; "a::b://" is a chain of fsspec's
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+(::[A-Za-z0-9+.-]+)*:/")
@@ -176,19 +179,28 @@ def taking_turns(path: str | os.PathLike[str], timeout_s: float = TURN_S) -> Ite
         with naming_errors(path, lock):
             file = open(lock, "a")  # noqa: SIM115 (closed below, where errors are the block's)
         with file:
-            if not locks.try_lock(file, timeout_s, poll_s=0.02):
-                raise OutageError(
-                    f"Another command has been changing {path} for {timeout_s:.0f} s. Wait for "
-                    "it or end it, and try again."
-                )
+            is_alone = locks.are_supported(file)
+            _wait_for_turn(file, path, timeout_s)
             if not _is_named(file, lock):
                 continue  # the holder before us has removed this lock file
             try:
-                remove_partials(path)
+                if is_alone:
+                    remove_partials(path)
                 yield
             finally:
                 lock.unlink(missing_ok=True)
             return
+
+
+def _wait_for_turn(lock: IO[str], path: Path, timeout_s: float) -> None:
+    if locks.try_lock(lock, min(QUIET_S, timeout_s), poll_s=0.02):
+        return
+    log.warning("Waiting for another process that writes %s.", path)
+    if not locks.try_lock(lock, timeout_s - QUIET_S):
+        raise OutageError(
+            f"Another process has been writing {path} for {timeout_s:g} s. Wait for it or end "
+            "it, and try again."
+        )
 
 
 def remove_partials(path: Path) -> None:

@@ -1,4 +1,7 @@
-"""How many cores this process may use."""
+"""How many cores this process may use.
+
+`joblib.cpu_count` sees only the root cgroup, and so misses the quotas that systemd and Slurm set.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ def usable_cores(root: Path = Path("/")) -> int:
     Raises:
         SettingError: the variable with the grant holds no count of cores.
     """
-    limits = [_affinity(), *_quotas(root)]
+    limits = [len(os.sched_getaffinity(0)), *_quotas(root)]
     if name := next((name for name in GRANTS if os.environ.get(name)), None):
         granted = os.environ[name].strip()
         if not granted.isdecimal() or int(granted) < 1:
@@ -39,10 +42,6 @@ def cores_of_rank(ranks: int) -> int:
     own = usable_cores()
     on_node = os.environ.get("SLURM_CPUS_ON_NODE", "")
     return max(1, min(own, (int(on_node) if on_node.isdecimal() else own) // ranks))
-
-
-def _affinity() -> int:
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def _quotas(root: Path) -> Iterator[int]:

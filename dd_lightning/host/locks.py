@@ -1,8 +1,7 @@
 """Advisory locks on open files, which the kernel releases when their process dies.
 
-The package `filelock` does not do this job. Its `FileLock` has no shared mode, and empties the file
-that it locks, while ours hold a sweep's job or a folder's writers. Its reader-writer locks do not
-use `flock`, so they would not exclude a process of an earlier release.
+The package `filelock` has no shared mode, which learners that read the same data need. On a file
+system without locks it fails, or leaves a lock that a job restarted on another node cannot break.
 
 NFS gives an exclusive lock only on a file that is open for writing. On a file system without locks
 every lock is granted, and the process warns once. `are_supported` tells a caller that needs more.

@@ -2,29 +2,36 @@
 
 Numbers are those of YAML 1.2: `7e-1` is 0.7, `050` is 50, and `12:00:00` is text, as dates are. A
 repeated key is refused. Every error is a ValueError of one line that names file and line.
+
+No library's reader does this. OmegaConf's takes Slurm's `12:00:00` for 43200. ruamel.yaml's takes
+`no` for text, which is true to the constructor that gets it, while Hydra takes it for false.
 """
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 import zlib
-from collections.abc import Hashable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Hashable, Mapping
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import yaml
+from yaml.composer import Composer
+from yaml.constructor import SafeConstructor
+from yaml.cyaml import CParser
+from yaml.resolver import Resolver
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
+from dd_lightning.settings.encodings import encoding_of
 from dd_lightning.stored.settings import migrate_settings
 
 MAX_BYTES = 2**20  # of a file, and of its values once every alias is expanded
 MAX_VALUES = 50_000  # keys, scalars, lists and mappings, once every alias is expanded
 MAX_DEPTH = 32
-CHECKSUM = "# Checksum, to delete if you change a value: "  # earlier releases pass a comment over
+CHECKSUM = "# Checksum, to delete if you change a value: "
 
 _TAG = "tag:yaml.org,2002:"
 _DIGITS = r"[0-9][0-9_]*"
@@ -35,10 +42,6 @@ _NUMBERS = {
         rf"[-+]?(?:(?:{_DIGITS}\.[0-9_]*|\.{_DIGITS})(?:{_EXPONENT})?|{_DIGITS}{_EXPONENT}"
         r"|\.(?:inf|Inf|INF))|\.(?:nan|NaN|NAN)"
     ),
-}
-_BYTE_ORDER_MARKS = {  # UTF-32's begins with UTF-16's
-    "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
-    "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
 }
 # YAML takes these for letters, so that an indented key would silently become another one
 _ODD_SPACES = re.compile(r"^ *(?:- *|[\w.-]+: *)?[\u00a0\u2000-\u200b\u202f\u3000]", re.MULTILINE)
@@ -98,8 +101,7 @@ def read_text(path: str | os.PathLike[str], max_bytes: int = MAX_BYTES, kind: st
         raise SettingError(f"{path} cannot be read: {error.strerror}.") from error
     if len(data) > max_bytes:
         raise SettingError(f"{path} is too large; allowed: {max_bytes // 2**20} MiB of {kind}.")
-    marked = (name for name, marks in _BYTE_ORDER_MARKS.items() if data.startswith(marks))
-    encoding = next(marked, "utf-8")
+    encoding = encoding_of(data)
     try:
         return data.decode(encoding).removeprefix("\ufeff")
     except UnicodeDecodeError as error:
@@ -123,10 +125,7 @@ def parse_yaml(text: str, name: str, words: str = "") -> Any:
         problem = f"the invisible character U+{ord(odd[0][-1]):04X}; use plain spaces, and UTF-8"
         raise refusal(text.count("\n", 0, odd.start()), problem)
     try:
-        _check_limits(yaml.parse(text, _Loader))
-        loader = _Loader(text)
-        loader.words = words
-        return loader.get_single_data()
+        return _Loader(text, words).get_single_data()
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line if error.problem_mark else 0
         raise refusal(line, _explain(error, "".join(text.split("\n")[line : line + 1]))) from None
@@ -146,63 +145,51 @@ def _error(problem: str, mark: Any) -> yaml.MarkedYAMLError:
     return yaml.MarkedYAMLError(problem=problem, problem_mark=mark)
 
 
-@dataclass(slots=True)
-class _Size:
-    """The size of a YAML node, with its aliases expanded."""
+class _Loader(Composer, CParser, SafeConstructor, Resolver):
+    """PyYAML's safe loader with limits, the numbers of YAML 1.2, and no repeated keys.
 
-    anchor: str | None = None
-    values: int = 1
-    characters: int = 0
-    depth: int = 0
+    Nodes are composed in Python, since the composer in C has no bound on its recursion.
+    """
 
+    def __init__(self, text: str, words: str) -> None:
+        CParser.__init__(self, text)
+        for base in (Composer, SafeConstructor, Resolver):
+            base.__init__(self)
+        self._words = words
+        self._depth = self._values = self._characters = 0
 
-def _check_limits(events: Iterable[yaml.Event]) -> None:
-    """Measure the document from the parser's events, before anything is built or expanded."""
-    anchors: dict[str | None, _Size] = {}
-    parents = [_Size()]
-    total = _Size(values=0)
-    for event in events:
-        if isinstance(event, yaml.CollectionEndEvent):
-            done = parents.pop()
-            anchors[done.anchor] = done
-        elif isinstance(event, yaml.NodeEvent):
-            if isinstance(event, yaml.AliasEvent):
-                if event.anchor not in anchors:
-                    raise _error("an alias that names no complete value above it", event.start_mark)
-                done = anchors[event.anchor]
-            elif isinstance(event, yaml.ScalarEvent):
-                done = anchors[event.anchor] = _Size(characters=len(event.value))
-            else:
-                done = _Size(event.anchor, depth=1)
-            total.values += done.values
-            total.characters += done.characters
-            if len(parents) - 1 + done.depth > MAX_DEPTH:
-                raise _error(f"nested too deeply; allowed: {MAX_DEPTH} levels", event.start_mark)
-            if total.values > MAX_VALUES or total.characters > MAX_BYTES:
-                allowed = f"{MAX_VALUES:,} values and {MAX_BYTES // 2**20} MiB, aliases expanded"
-                raise _error(f"too much; allowed: {allowed}", event.start_mark)
-            if isinstance(event, yaml.CollectionStartEvent):
-                parents.append(done)
-                continue
-        else:
-            continue
-        parent = parents[-1]
-        parent.values += done.values
-        parent.characters += done.characters
-        parent.depth = max(parent.depth, done.depth + 1)
+    def compose_node(self, parent: Any, index: Any) -> Any:
+        event = self.peek_event()
+        if isinstance(event, yaml.AliasEvent):
+            node = super().compose_node(parent, index)
+            self._count_expanded(node, self._depth, event.start_mark)
+            return node
+        self._count(event, self._depth, event.start_mark)
+        self._depth += 1
+        node = super().compose_node(parent, index)
+        self._depth -= 1
+        if isinstance(node, yaml.MappingNode):
+            self._check_keys(node)
+        return node
 
+    def _count(self, item: yaml.Event | yaml.Node, depth: int, mark: Any) -> None:
+        self._values += 1
+        if isinstance(item, yaml.ScalarEvent | yaml.ScalarNode):
+            self._characters += len(item.value)
+        elif depth >= MAX_DEPTH:
+            raise _error(f"nested too deeply; allowed: {MAX_DEPTH} levels", mark)
+        if self._values > MAX_VALUES or self._characters > MAX_BYTES:
+            allowed = f"{MAX_VALUES:,} values and {MAX_BYTES // 2**20} MiB, aliases expanded"
+            raise _error(f"too much; allowed: {allowed}", mark)
 
-_Base: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # PyYAML can be built without libyaml
-
-
-class _Loader(_Base):
-    """PyYAML's safe loader with the numbers of YAML 1.2, and without repeated keys."""
-
-    words = ""  # as in `parse_yaml`
-
-    def construct_document(self, node: yaml.Node) -> Any:
-        self._check_keys(node)  # first: merging `<<` changes the nodes
-        return super().construct_document(node)
+    def _count_expanded(self, node: Any, depth: int, mark: Any) -> None:
+        if node.end_mark is None:
+            raise _error("an alias inside the value that it names", mark)
+        self._count(node, depth, mark)
+        if isinstance(node, yaml.CollectionNode):
+            is_mapping = isinstance(node, yaml.MappingNode)
+            for child in chain.from_iterable(node.value) if is_mapping else node.value:
+                self._count_expanded(child, depth + 1, mark)
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         try:
@@ -214,29 +201,27 @@ class _Loader(_Base):
         text = node.value.replace("_", "")
         return int(text, 10 if text.lstrip("+-").isdecimal() else 0)
 
-    def _check_keys(self, node: yaml.Node) -> None:
-        if isinstance(node, yaml.SequenceNode):
-            for item in node.value:
-                self._check_keys(item)
-        elif isinstance(node, yaml.MappingNode):
-            lines: dict[Hashable, int] = {}
-            for key, value in node.value:
-                if isinstance(key, yaml.ScalarNode) and key.tag != f"{_TAG}merge":
-                    name = self.construct_object(key)
-                    if not isinstance(name, Hashable):
-                        raise _error("a key must be a word or a number", key.start_mark)
-                    if name in lines:
-                        problem = f"the key {name!r} is repeated; line {lines[name]} has it too"
-                        raise _error(problem, key.start_mark)
-                    lines[name] = key.start_mark.line + 1
-                    has_words = self.words and str(name).rpartition(".")[2] == self.words
-                    if has_words and isinstance(value, yaml.SequenceNode):
-                        value.value = [*map(_as_text, value.value)]
-                self._check_keys(value)
+    def _check_keys(self, node: yaml.MappingNode) -> None:
+        lines: dict[Hashable, int] = {}
+        for key, value in node.value:
+            if not isinstance(key, yaml.ScalarNode) or key.tag == f"{_TAG}merge":
+                continue
+            name = self.construct_object(key)
+            if not isinstance(name, Hashable):
+                raise _error("a key must be a word or a number", key.start_mark)
+            if name in lines:
+                problem = f"the key {name!r} is repeated; line {lines[name]} has it too"
+                raise _error(problem, key.start_mark)
+            lines[name] = key.start_mark.line + 1
+            has_words = self._words and str(name).rpartition(".")[2] == self._words
+            if has_words and isinstance(value, yaml.SequenceNode):
+                value.value = [*map(_as_text, value.value)]
 
 
 def _as_text(node: yaml.Node) -> yaml.Node:
-    return yaml.ScalarNode(f"{_TAG}str", node.value) if isinstance(node, yaml.ScalarNode) else node
+    if not isinstance(node, yaml.ScalarNode):
+        return node
+    return yaml.ScalarNode(f"{_TAG}str", node.value, node.start_mark, node.end_mark)
 
 
 _REPLACED = {*_NUMBERS, f"{_TAG}timestamp", f"{_TAG}value"}

@@ -6,12 +6,12 @@ import contextlib
 import logging
 import os
 import posixpath
-import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import IO
 
 import fsspec
+import tenacity
 from fsspec.callbacks import Callback
 from fsspec.implementations.local import LocalFileSystem
 
@@ -25,7 +25,7 @@ PART_BYTES = 16 << 20  # s3fs has ten parts in memory at a time
 MOST_PARTS = 5000  # of a file; S3 takes 10,000
 PART_RETRIES = 12  # s3fs then bears an outage of about a minute; by default one of two seconds
 RANGES_AT_ONCE = 10
-RANGE_PAUSES_S = (0, 1, 2, 4, 8, 16, 32, 60)  # before each further try of a download's range
+RANGE_TRIES = 9  # of each range of a download, which take about two minutes
 
 
 class Store:
@@ -110,16 +110,16 @@ class Store:
         with open(target, "wb"), ThreadPoolExecutor(RANGES_AT_ONCE) as threads:
             list(threads.map(fetch, range(0, size, PART_BYTES)))
 
+    @tenacity.retry(
+        # Each client has its own errors for a broken connection.
+        retry=tenacity.retry_if_exception_type()
+        & tenacity.retry_if_not_exception_type((FileNotFoundError, PermissionError)),
+        stop=tenacity.stop_after_attempt(RANGE_TRIES),
+        wait=tenacity.wait_exponential(multiplier=0.5, max=60),
+        before_sleep=tenacity.before_sleep_log(log, logging.WARNING),
+        reraise=True,
+    )
     def _read_range(self, path: str, begin: int, end: int) -> bytes:
-        """Read a range, and read it again if the connection breaks."""
-        for pause_s in RANGE_PAUSES_S:
-            try:
-                return bytes(self._fs.cat_file(path, start=begin, end=end))
-            except (FileNotFoundError, PermissionError):
-                raise
-            except Exception as error:  # each client has its own kinds
-                log.warning("a download from %s is tried again: %s", self.url, error)
-                time.sleep(pause_s)
         return bytes(self._fs.cat_file(path, start=begin, end=end))
 
     def remove(self, folder: str, names: Iterable[str]) -> bool:

@@ -1,9 +1,6 @@
 """Connections through the HTTP (CONNECT) or SOCKS5 proxy that `DD_PROXY` names.
 
 The proxy resolves the syncer's name. With keys it sees only encrypted messages.
-
-The handshakes are our own, because python-socks 3.2 fails on a SOCKS password that is not ASCII,
-bounds each read but not the whole handshake, and takes a single read for an HTTP proxy's answer.
 """
 
 from __future__ import annotations
@@ -11,14 +8,15 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
-import ipaddress
+import http.client
 import os
 import re
 import socket
-import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from urllib.parse import unquote_to_bytes, urlsplit
+from urllib.parse import unquote, urlsplit
+
+import socks
 
 from dd_lightning.errors import DENIED, SettingError
 from dd_lightning.transport.addresses import Address
@@ -26,28 +24,9 @@ from dd_lightning.transport.relay import Relay, limit_buffers
 
 DEFAULT_PORTS = {"http": 80, "socks5": 1080, "socks5h": 1080}
 USUAL_VARIABLES = ("https_proxy", "all_proxy", "http_proxy")
-MOST_HEADER_BYTES = 16 << 10
 LOGIN = "Give DD_PROXY a valid USER:PASSWORD@ before its host, and start again"
-HTTP_ADVICE = {
-    "403": ". Many proxies allow only port 443",
-    "401": f". {LOGIN}",
-    "407": f". {LOGIN}",
-}
-# RFC 1928, and RFC 1929 for passwords
-SOCKS5 = 5
-NO_LOGIN = 0
-PASSWORD = 2
-CONNECT = 1
-IPV4 = 1
-NAME = 3
-IPV6 = 4
-NOT_ALLOWED = 2
-SOCKS_ERRORS = {
-    3: "network unreachable",
-    4: "host unreachable",
-    5: "connection refused",
-    6: "timed out",
-}
+HTTP_ADVICE = {403: ". Many proxies allow only port 443", 401: f". {LOGIN}", 407: f". {LOGIN}"}
+SOCKS_NOT_ALLOWED = "0x02"
 
 
 class ProxyError(ConnectionError):
@@ -72,8 +51,8 @@ class Proxy:
 
     scheme: str
     address: Address
-    user: bytes = field(default=b"", repr=False)
-    password: bytes = field(default=b"", repr=False)
+    user: str = field(default="", repr=False)
+    password: str = field(default="", repr=False)
 
     def __str__(self) -> str:
         return str(self.address).replace("tcp", self.scheme, 1)
@@ -82,19 +61,11 @@ class Proxy:
         """Open a connection to `target` through the proxy. Raises ProxyError."""
         if self in _refused_logins:
             raise ProxyRefused(_refused_logins[self])
-        deadline = time.monotonic() + timeout_s
-        failure = "cannot be reached"
+        dial = self._through_http if self.scheme == "http" else self._through_socks
         try:
-            with contextlib.ExitStack() as close:
-                where = (self.address.host, self.address.port)
-                connection = close.enter_context(socket.create_connection(where, timeout_s))
-                failure = "does not connect"
-                ask = self._ask_http if self.scheme == "http" else self._ask_socks
-                ask(connection, target, deadline)
-                close.pop_all()
-                return connection
+            return dial(target, timeout_s)
         except OSError as error:
-            what = f"{target}: the proxy {self} (DD_PROXY) {failure}"
+            what = f"{target}: the proxy {self} (DD_PROXY) does not connect"
             if isinstance(error, TimeoutError):
                 raise ProxyTimeout(f"{what}: no answer within {timeout_s:g} s.") from None
             said = f"{what}: {error.strerror or error}."
@@ -104,71 +75,47 @@ class Proxy:
                 _refused_logins[self] = said
             raise ProxyRefused(said) from None
 
-    def _ask_http(self, connection: socket.socket, target: Address, deadline: float) -> None:
+    def _through_http(self, target: Address, timeout_s: float) -> socket.socket:
         authority = str(target).removeprefix("tcp://")
-        lines = [f"CONNECT {authority} HTTP/1.1", f"Host: {authority}"]
+        headers = {"Host": authority}
         if self.user:
-            login = base64.b64encode(self.user + b":" + self.password).decode()
-            lines.append(f"Proxy-Authorization: Basic {login}")
-        connection.sendall("\r\n".join([*lines, "", ""]).encode())
-        header = b""  # read byte by byte: what follows it is the syncer's
-        while not header.endswith((b"\n\r\n", b"\n\n")) and len(header) < MOST_HEADER_BYTES:
-            header += receive(connection, 1, deadline)
-        status = re.match(r"HTTP/\S+ (\d{3})([ -~]{0,80})", header.decode("latin-1"))
-        if status is None:
-            raise ConnectionError("its answer is not HTTP")
-        code, reason = status.groups()
-        if not code.startswith("2"):
-            kind = ProxyRefused if int(code) in DENIED else ConnectionError
-            raise kind(f"{code}{reason}{HTTP_ADVICE.get(code, '')}")
+            login = base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
+            headers["Proxy-Authorization"] = f"Basic {login}"
+        with contextlib.ExitStack() as close:
+            connection = http.client.HTTPConnection(self.address.host, self.address.port, timeout_s)
+            close.callback(connection.close)
+            connection.set_tunnel(authority.rpartition(":")[0], target.port, headers)
+            try:
+                connection.connect()
+            except OSError as error:  # it has the status only as text
+                status = re.search(r"Tunnel connection failed: ((\d+)[ -~]{0,80})", str(error))
+                if status is None:
+                    raise
+                kind = ProxyRefused if int(status[2]) in DENIED else ConnectionError
+                raise kind(f"{status[1]}{HTTP_ADVICE.get(int(status[2]), '')}") from None
+            except http.client.HTTPException:
+                raise ConnectionError("its answer is not HTTP") from None
+            close.pop_all()
+            return connection.sock
 
-    def _ask_socks(self, connection: socket.socket, target: Address, deadline: float) -> None:
-        def ask(request: bytes, length: int) -> bytes:
-            connection.sendall(request)
-            return receive(connection, length, deadline)
-
-        methods = bytes([NO_LOGIN, PASSWORD] if self.user else [NO_LOGIN])
-        version, method = ask(bytes([SOCKS5]) + _counted(methods), 2)
-        if version != SOCKS5:
-            raise ConnectionError("its answer is not SOCKS5")
-        login = b"\1" + _counted(self.user) + _counted(self.password)
-        is_password_wrong = method == PASSWORD and method in methods and ask(login, 2)[1] != 0
-        if method not in methods or is_password_wrong:
-            raise ProxyRefused(f"it refuses the login. {LOGIN}")
-        _, error, _, kind = ask(bytes([SOCKS5, CONNECT, 0]) + _socks_address(target), 4)
-        if error == NOT_ALLOWED:
-            raise ProxyRefused("not allowed by its rules")
-        if error:
-            raise ConnectionError(SOCKS_ERRORS.get(error, f"SOCKS error {error}"))
-        length = {IPV4: 4, IPV6: 16}.get(kind) or receive(connection, 1, deadline)[0]
-        receive(connection, length + 2, deadline)  # the proxy's own address and port
-
-
-def _counted(data: bytes) -> bytes:
-    if len(data) > 255:
-        raise ConnectionError("SOCKS5 takes names and passwords of at most 255 bytes")
-    return bytes([len(data)]) + data
-
-
-def _socks_address(target: Address) -> bytes:
-    port = target.port.to_bytes(2)
-    try:
-        ip = ipaddress.ip_address(target.host)
-    except ValueError:
-        return bytes([NAME]) + _counted(target.host.encode("idna")) + port
-    return bytes([IPV4 if ip.version == 4 else IPV6]) + ip.packed + port
-
-
-def receive(connection: socket.socket, length: int, deadline: float) -> bytes:
-    """Read exactly `length` bytes before the monotonic `deadline`. Raises OSError."""
-    data = b""
-    while len(data) < length:
-        connection.settimeout(max(0.001, deadline - time.monotonic()))
-        piece = connection.recv(length - len(data))
-        if not piece:
-            raise ConnectionError("it closed the connection")
-        data += piece
-    return data
+    def _through_socks(self, target: Address, timeout_s: float) -> socket.socket:
+        try:
+            return socks.create_connection(
+                (target.host, target.port),
+                timeout_s,
+                proxy_type=socks.SOCKS5,
+                proxy_addr=self.address.host,
+                proxy_port=self.address.port,
+                proxy_username=self.user,
+                proxy_password=self.password,
+            )
+        except socks.ProxyError as wrapped:
+            error = wrapped.socket_err or wrapped
+            if isinstance(error, socks.SOCKS5AuthError):
+                raise ProxyRefused(f"it refuses the login. {LOGIN}") from None
+            if str(error).startswith(SOCKS_NOT_ALLOWED):
+                raise ProxyRefused("not allowed by its rules") from None
+            raise error from None
 
 
 def configured_proxy() -> Proxy | None:
@@ -181,7 +128,7 @@ def configured_proxy() -> Proxy | None:
         has_more = url.path.strip("/") or url.query or url.fragment
         if url.scheme in DEFAULT_PORTS and url.hostname and not has_more:
             address = Address(url.hostname, url.port or DEFAULT_PORTS[url.scheme])
-            login = (unquote_to_bytes(part or "") for part in (url.username, url.password))
+            login = (unquote(part or "", errors="strict") for part in (url.username, url.password))
             return Proxy(url.scheme, address, *login)
     shown = re.sub(r"^(\w+://)?.*@", r"\1***@", text)
     raise SettingError(

@@ -34,7 +34,7 @@ from dd_lightning.transport.addresses import (
     require_loopback,
     unmapped,
 )
-from dd_lightning.transport.proxies import Proxy, configured_proxy, proxy_hint, receive
+from dd_lightning.transport.proxies import Proxy, configured_proxy, proxy_hint
 from dd_lightning.transport.relay import Relay, limit_buffers, until_readable
 from dd_lightning.transport.tcp import prefer_bbr
 from dd_lightning.version import __version__
@@ -391,3 +391,15 @@ def _checked(target: Address, raw: dict[str, bytes]) -> tuple[int, str, str]:
     if not values["run_id"]:
         raise RendezvousError(f"{target}: {PREFIX}run_id is empty: no syncer has written it.")
     return int(port), values["key_fingerprint"], values["advertise"]
+
+
+def receive(connection: socket.socket, length: int, deadline: float) -> bytes:
+    """Read exactly `length` bytes before the monotonic `deadline`. Raises OSError."""
+    data = b""
+    while len(data) < length:
+        connection.settimeout(max(0.001, deadline - time.monotonic()))
+        piece = connection.recv(length - len(data))
+        if not piece:
+            raise ConnectionError("it closed the connection")
+        data += piece
+    return data

@@ -7,18 +7,10 @@ import itertools
 from collections.abc import Iterator
 
 from dd_lightning.errors import SettingError
+from dd_lightning.settings.encodings import UTF8, encoding_of
 
 from .records import BadSample
 
-UTF8 = "utf-8"
-# UTF-32's marks come first, since one of them begins like UTF-16's.
-MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-    codecs.BOM_UTF8: UTF8,
-}
 FIX = "save it as UTF-8, or name its encoding, as in +task.data.encoding=cp1252 or shift_jis"
 # This error handler keeps a stream going, and leaves a character that makes its sample a bad one.
 SPOIL = "dd_lightning.spoil"
@@ -37,11 +29,6 @@ def check_encoding(encoding: str) -> str:
     name = codecs.lookup(encoding).name
     # The marks are always heeded, so these names are left for files that have none.
     return {"utf-8-sig": UTF8, "utf-16": "utf-16-le", "utf-32": "utf-32-le"}.get(name, name)
-
-
-def encoding_of(head: bytes, setting: str) -> str:
-    """Return the encoding of a text that begins with `head`."""
-    return next((name for mark, name in MARKS.items() if head.startswith(mark)), setting)
 
 
 def as_utf8(blocks: Iterator[bytes], setting: str) -> Iterator[bytes]:

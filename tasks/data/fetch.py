@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import io
-import itertools
 import logging
 import os
 import re
@@ -25,6 +24,7 @@ from pathlib import Path
 from typing import IO, Any, TypeVar
 
 import fsspec
+import tenacity
 from fsspec.callbacks import Callback
 from fsspec.implementations.local import LocalFileSystem
 
@@ -128,35 +128,52 @@ def retried(url: str, work: Callable[[], T], only: Callable[[Exception], bool] |
     Raises:
         FetchError: the file is missing or forbidden, or `work` has failed for `OUTAGE_S`.
     """
-    deadline, pause_s = time.monotonic() + OUTAGE_S, RETRY_AFTER_S
-    for attempt in itertools.count(1):
-        try:
-            return work()
-        except FetchError:
-            raise
-        except Exception as error:  # each file system has errors of its own
-            is_disk_full = isinstance(error, OSError) and error.errno in (ENOSPC, EDQUOT)
-            if is_disk_full or (only is not None and not only(error)):
-                raise
-            if (advice := remedy(url, error)) or isinstance(error, FINAL):
-                said = str(error).strip().partition("\n")[0]
-                status = f": {said}" if advice or web.is_http(url) else ""
-                raise Inaccessible(
-                    f"{web.shown(url)} cannot be opened ({type(error).__name__}){status}"
-                    + (f"; {advice}" if advice else "")
-                ) from error
-            failure, left_s = f"{type(error).__name__}: {error}", deadline - time.monotonic()
-            if attempt >= ATTEMPTS and left_s <= 0:
-                raise _given_up(url, attempt, failure) from error
-            asked_s = error.retry_after_s if isinstance(error, web.Unavailable) else 0.0
-        wait_s = max(pause_s, min(asked_s, left_s))
-        log.warning(
-            "data: %s: %s; next try in %.0f s, giving up in %.0f s",
-            *(web.shown(url), failure, wait_s, max(0.0, left_s)),
-        )
-        time.sleep(wait_s)
-        pause_s = min(2 * pause_s, MAX_RETRY_AFTER_S)
-    raise AssertionError("unreachable")
+    backoff = tenacity.wait_exponential(RETRY_AFTER_S, MAX_RETRY_AFTER_S)
+
+    def may_pass(error: BaseException) -> bool:
+        """Each file system has errors of its own, so every unknown one counts as an outage."""
+        is_disk_full = isinstance(error, OSError) and error.errno in (ENOSPC, EDQUOT)
+        if not isinstance(error, Exception) or isinstance(error, FetchError) or is_disk_full:
+            return False
+        if only is not None and not only(error):
+            return False
+        _refuse_if_final(url, error)
+        return True
+
+    def pause_s(state: Any) -> float:
+        error = state.outcome.exception()
+        asked_s = error.retry_after_s if isinstance(error, web.Unavailable) else 0.0
+        return max(backoff(state), min(asked_s, OUTAGE_S - state.seconds_since_start))
+
+    def failure(state: Any) -> str:
+        error = state.outcome.exception()
+        return f"{type(error).__name__}: {error}"
+
+    def announce(state: Any) -> None:
+        left_s = max(0.0, OUTAGE_S - state.seconds_since_start)
+        text = "data: %s: %s; next try in %.0f s, giving up in %.0f s"
+        log.warning(text, web.shown(url), failure(state), state.upcoming_sleep, left_s)
+
+    def give_up(state: Any) -> None:
+        raise _given_up(url, state.attempt_number, failure(state)) from state.outcome.exception()
+
+    return tenacity.Retrying(
+        retry=tenacity.retry_if_exception(may_pass),
+        stop=tenacity.stop_after_attempt(ATTEMPTS) & tenacity.stop_after_delay(OUTAGE_S),
+        wait=pause_s,
+        before_sleep=announce,
+        retry_error_callback=give_up,
+    )(work)
+
+
+def _refuse_if_final(url: str, error: Exception) -> None:
+    if (advice := remedy(url, error)) or isinstance(error, FINAL):
+        said = str(error).strip().partition("\n")[0]
+        status = f": {said}" if advice or web.is_http(url) else ""
+        raise Inaccessible(
+            f"{web.shown(url)} cannot be opened ({type(error).__name__}){status}"
+            + (f"; {advice}" if advice else "")
+        ) from error
 
 
 def from_store(url: str, work: Callable[[Any, str], T]) -> T:

@@ -16,6 +16,7 @@ import numpy as np
 
 from dd_lightning.errors import SettingError
 from dd_lightning.records.data_account import Account
+from dd_lightning.settings.encodings import UTF8
 
 from .conversations import (
     BESIDE_TURNS,
@@ -30,7 +31,7 @@ from .conversations import (
     text_of,
     with_images,
 )
-from .encodings import UTF8, decode_text
+from .encodings import decode_text
 from .files import IMAGE_SUFFIXES, File, keep
 from .formats.by_suffix import images_by_suffix
 from .formats.choice import choose

@@ -17,15 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.files import remove_partials
+from dd_lightning.files import taking_turns
 
-from .cache import build_once, locked
+from .cache import BUILD_TIMEOUT_S, build_once
 from .fetch import SETTING, fetch, is_url
 from .shards import MANIFEST, Manifest, parse_manifest, read_manifest
 
 log = logging.getLogger(__name__)
 SOURCE = "shards"
-FETCH_WAIT_S = 600.0  # how long a process waits for a shard that another one fetches
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,9 +115,7 @@ class FetchFirst:
 
     def __call__(self, path: Path) -> Any:
         if not path.is_file():  # a file that is there was checked when it came
-            with locked(path.with_name(f".{path.name}.lock"), FETCH_WAIT_S) as is_alone:
-                if is_alone:
-                    remove_partials(path)
+            with taking_turns(path, BUILD_TIMEOUT_S):
                 if not path.is_file():
                     fetch(_file_url(self.url, path.name), path, self.checksums[path.name])
                     log.info("fetched %s to %s", _file_url(self.url, path.name), path)

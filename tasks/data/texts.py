@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dd_lightning.records.data_account import Account
+from dd_lightning.settings.encodings import UTF8
 
 from .conversations import (
     BESIDE_TURNS,
@@ -24,7 +25,7 @@ from .conversations import (
     spellings,
     text_of,
 )
-from .encodings import UTF8, decode_text
+from .encodings import decode_text
 from .files import File
 from .formats.by_suffix import text_by_suffix
 from .formats.choice import choose

@@ -20,7 +20,8 @@ from torch.utils.data import DataLoader
 from dd_lightning.errors import SettingError
 from dd_lightning.host.cores import cores_of_rank
 from dd_lightning.records.data_account import ACCOUNT, Account
-from dd_lightning.tasks.data.encodings import UTF8, check_encoding
+from dd_lightning.settings.encodings import UTF8
+from dd_lightning.tasks.data.encodings import check_encoding
 from dd_lightning.tasks.data.hub_datasets import share_listings
 from dd_lightning.tasks.data.records import MAX_SKIPPED, Formats, Inspector
 from dd_lightning.tasks.data.stream import StreamPlan

@@ -15,8 +15,9 @@ import numpy as np
 
 from dd_lightning.errors import SettingError
 from dd_lightning.records.data_account import Account
+from dd_lightning.settings.encodings import UTF8
 from dd_lightning.tasks.data.cache import build_once
-from dd_lightning.tasks.data.encodings import UTF8, check_encoding
+from dd_lightning.tasks.data.encodings import check_encoding
 from dd_lightning.tasks.data.groups import Groups
 from dd_lightning.tasks.data.loading import read_settings
 from dd_lightning.tasks.data.origin import Origin

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -38,7 +39,8 @@ from tests.transport_samples import (
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 DATA = os.urandom(9 << 20)
 FAR = "tcp://syncer.invalid:443"  # only the proxy knows this name
-CONNECT = b"CONNECT syncer.invalid:443 HTTP/1.1\r\nHost: syncer.invalid:443\r\n"
+HTTP = b"1.1" if sys.version_info >= (3, 12) else b"1.0"
+CONNECT = b"CONNECT syncer.invalid:443 HTTP/%s\r\nHost: syncer.invalid:443\r\n" % HTTP
 SOCKS = b"\5\1\0\3\x0esyncer.invalid\1\xbb"
 SOCKS_OK = b"\5\0\0\1" + bytes(6)
 
@@ -129,6 +131,10 @@ def test_a_wrong_key_is_named_at_both_ends(home):
             [(CONNECT + b"Proxy-Authorization: Basic YTpiQA==\r\n\r\n", b"HTTP/1.1 200\r\n\r\n")],
         ),
         ("socks5h://", [(b"\5\1\0", b"\5\0"), (SOCKS, b"\5\0\0\3\2me\0\0")]),
+        (
+            "socks5://a:%C3%A9@",
+            [(b"\5\2\0\2", b"\5\2"), (b"\1\1a\2\xc3\xa9", b"\1\0"), (SOCKS, SOCKS_OK)],
+        ),
         ("socks5://a:b@", [(b"\5\2\0\2", b"\5\2"), (b"\1\1a\1b", b"\1\0"), (SOCKS, SOCKS_OK)]),
     ],
 )
@@ -155,7 +161,7 @@ def test_through_a_real_proxy(home, monkeypatch, tmp_path, scheme):
         ("http", [(CONNECT + b"\r\n", b"HTTP/1.1 403 Forbidden\r\n\r\n")], "403 Forbidden"),
         ("http", [(CONNECT + b"\r\n", b"HTTP/1.1 407 Login\r\n\r\n")], "USER:PASSWORD"),
         ("http", [(CONNECT + b"\r\n", b"SSH-2.0\r\n\r\n")], "not HTTP"),
-        ("http", [(CONNECT + b"\r\n", b"")], "closed the connection"),
+        ("http", [(CONNECT + b"\r\n", b"")], "closed connection"),
         ("socks5", [(b"\5\1\0", b"\5\xff")], "USER:PASSWORD"),
         ("socks5", [(b"\5\1\0", b"\5\0"), (SOCKS, b"\5\2\0\1")], "not allowed by its rules"),
     ],
@@ -167,10 +173,11 @@ def test_a_proxy_that_refuses_gives_one_line(monkeypatch, scheme, turns, cause):
             lookup(FAR, BOUND_S)
 
 
-def test_a_proxy_that_is_away_or_silent_is_named_without_its_password(monkeypatch):
+@pytest.mark.parametrize("scheme", ["http", "socks5"])
+def test_a_proxy_that_is_away_or_silent_is_named_without_its_password(monkeypatch, scheme):
     with silent_port() as silent:
-        for port, cause in ((free_port(), "cannot be reached"), (silent, "no answer within")):
-            monkeypatch.setenv("DD_PROXY", f"http://ada:secret@127.0.0.1:{port}")
+        for port, cause in ((free_port(), "Connection refused"), (silent, "no answer within")):
+            monkeypatch.setenv("DD_PROXY", f"{scheme}://ada:secret@127.0.0.1:{port}")
             with pytest.raises(ProxyError, match=cause) as caught:
                 lookup(FAR, 0.1)
             assert "secret" not in f"{caught.value} {configured_proxy()!r}"

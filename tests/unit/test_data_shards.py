@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
-import os
 import threading
 
 import pytest
 
+from dd_lightning.errors import OutageError
+from dd_lightning.files import taking_turns
 from dd_lightning.tasks.data.cache import build_once
 from dd_lightning.tasks.data.shards import (
     Manifest,
@@ -114,19 +114,14 @@ def test_a_build_that_fails_leaves_nothing_and_can_be_repeated(tmp_path):
 
     with pytest.raises(RuntimeError, match="disk full"):
         build_once(tmp_path / "set", fail)
-    assert [p.name for p in tmp_path.iterdir()] == [".set.lock"]
+    assert [p.name for p in tmp_path.iterdir()] == []
     build_once(tmp_path / "set", build)
     assert (tmp_path / "set" / "manifest.json").is_file()
 
 
 def test_waiting_for_another_build_is_bounded(tmp_path):
-    descriptor = os.open(tmp_path / ".set.lock", os.O_RDWR | os.O_CREAT)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        with pytest.raises(TimeoutError, match=r"stalled for 0.2 s.*cache_dir"):
-            build_once(tmp_path / "set", build, timeout_s=0.2)
-    finally:
-        os.close(descriptor)
+    with taking_turns(tmp_path / "set"), pytest.raises(OutageError, match=r"set for 0.2 s"):
+        build_once(tmp_path / "set", build, timeout_s=0.2)
 
 
 def test_a_build_removes_no_file_of_the_user(tmp_path):

@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 
 from dd_lightning.records.data_account import Account
-from dd_lightning.tasks.data.encodings import UTF8
+from dd_lightning.settings.encodings import UTF8
 from dd_lightning.tasks.data.fetch import is_url
 from dd_lightning.tasks.data.files import (
     IMAGE_SUFFIXES,

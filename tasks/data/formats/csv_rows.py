@@ -1,4 +1,7 @@
-"""Reads CSV and TSV files, and finds their delimiter and the line of the header."""
+"""Reads CSV and TSV files, whose first line is the header and shows the delimiter.
+
+pyarrow's reader is not used, since an unclosed quote would silently swallow the rows after it.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +11,12 @@ import itertools
 import re
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import IO, Any
 
-from dd_lightning.tasks.data.encodings import SPOIL, UTF8, check_text, encoding_of
+from dd_lightning.settings.encodings import UTF8, encoding_of
+from dd_lightning.tasks.data.encodings import SPOIL, check_text
 from dd_lightning.tasks.data.files import (
     File,
 )
@@ -32,7 +36,6 @@ from .reading import (
 )
 
 MAX_HEADER = 2**16  # characters
-MAX_TITLE_LINES = 10
 MAX_CELL = 2**24  # characters between quotes
 _SEPARATOR = re.compile(r'"?sep=(.)"?\s*')  # a first line for Excel
 _FLICKR = re.compile(r"^(\S+?)#\d+\t")  # Flickr8k and 30k: no header, and `a.jpg#0` for a path
@@ -40,12 +43,12 @@ _FLICKR = re.compile(r"^(\S+?)#\d+\t")  # Flickr8k and 30k: no header, and `a.jp
 
 @contextmanager
 def open_csv(file: File, reading: Reading) -> Iterator[Chunks]:
-    """Open a table with a header, above which a title may stand. Raises UnfitFile."""
+    """Open a table with a header. Raises UnfitFile."""
     with opened(file) as stream:
         encoding = encoding_of(stream.peek(4), reading.encoding)  # type: ignore[attr-defined]
         encoding = "utf-8-sig" if encoding == UTF8 else encoding
         with io.TextIOWrapper(stream, encoding, SPOIL, newline="") as text:
-            above, lines = _table_rows(text, reading)
+            lines = _table_rows(text)
             columns = [name.strip() for name in next(lines, [])]
             try:
                 needed = reading.columns(columns)
@@ -71,50 +74,26 @@ def open_csv(file: File, reading: Reading) -> Iterator[Chunks]:
             # Excel writes blank rows as `;;`
             rows = ((row if "".join(row).strip() else None, sum(map(len, row))) for row in lines)
             key = None if reading.image_path is None else path
-            label = ("row ", above + 2)
+            label = ("row ", 2)
             yield replace(streamed(file, stream, rows, decode, key, label), is_checked=True)
 
 
-def _table_rows(text: IO[str], reading: Reading) -> tuple[int, Iterator[list[str]]]:
-    """Return the number of lines above the header, and the rows from the header on."""
+def _table_rows(text: IO[str]) -> Iterator[list[str]]:
+    """Return the rows, of which the first is the header."""
     first = text.readline(MAX_HEADER)
     if _FLICKR.match(first):
         lines = itertools.chain(["image\tcaption", first], text)
-        return 0, (_FLICKR.sub(r"\1\t", line).split("\t", 1) for line in lines)
-    declared = _SEPARATOR.fullmatch(first)
-    head = [text.readline(MAX_HEADER) if declared else first]
-    head += itertools.islice(text, MAX_TITLE_LINES)
+        return (_FLICKR.sub(r"\1\t", line).split("\t", 1) for line in lines)
+    if declared := _SEPARATOR.fullmatch(first):
+        return _csv_rows(text.readline(MAX_HEADER), text, declared[1])
     # A table of one column has no delimiter, so that a comma in its text needs no quotes.
-    delimiters = [declared[1] if declared else max("\uffff\t,;|", key=line.count) for line in head]
-    above = _header_line(head, delimiters, reading)
-    return above, _csv_rows(head[above:], text, delimiters[above])
+    return _csv_rows(first, text, max("\uffff\t,;|", key=first.count))
 
 
-def _header_line(head: list[str], delimiters: list[str], reading: Reading) -> int:
-    """Find the line that names most of the needed columns; 0 if none names any.
-
-    A single such name may also be a cell of the data, so it counts only below narrower lines.
-    """
-    best_line = 0
-    most_needed = 0
-    widest = 0
-    for number, (line, delimiter) in enumerate(zip(head, delimiters, strict=True)):
-        cells = next(_csv_rows([line[:MAX_HEADER]], io.StringIO(), delimiter), [])
-        names = [cell.strip() for cell in cells if cell.strip()]
-        with suppress(UnfitFile):
-            needed = len(reading.columns(names))
-            is_below_title = widest < max(2, len(names)) or (needed > 1 and not most_needed)
-            if needed > most_needed and is_below_title:
-                best_line = number
-                most_needed = needed
-        widest = max(widest, len(names))
-    return best_line
-
-
-def _csv_rows(first: list[str], text: IO[str], delimiter: str) -> Iterator[list[str]]:
+def _csv_rows(header: str, text: IO[str], delimiter: str) -> Iterator[list[str]]:
     """Yield a table's rows. An unclosed quote spoils its own row only, not the following ones."""
     csv.field_size_limit(max(csv.field_size_limit(), MAX_CELL))
-    waiting = deque(first)
+    waiting = deque([header])
     taken = list[str]()
 
     def lines() -> Iterator[str]:

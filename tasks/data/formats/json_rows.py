@@ -11,7 +11,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import IO, Any
 
-from dd_lightning.tasks.data.encodings import UTF8, check_text, decode_text, encoding_of
+from dd_lightning.settings.encodings import UTF8, encoding_of
+from dd_lightning.tasks.data.encodings import check_text, decode_text
 from dd_lightning.tasks.data.files import (
     File,
 )
@@ -106,7 +107,10 @@ def _is_indented(head: bytes) -> bool:
 
 
 def _elements(blocks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the elements of a file that is one JSON array, each as its JSON text."""
+    """Yield the elements of a file that is one JSON array, each as its JSON text.
+
+    ijson would lose the rest of the file at the first NaN, as Python writes it, or at one bad byte.
+    """
     texts = codecs.iterdecode(blocks, "utf-8-sig", "surrogateescape")
     text = next(texts).lstrip()
     at = 1

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import IO
 
-from dd_lightning.tasks.data.encodings import UTF8, encoding_of
+from dd_lightning.settings.encodings import UTF8, encoding_of
 from dd_lightning.tasks.data.files import (
     File,
 )

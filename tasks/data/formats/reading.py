@@ -19,7 +19,8 @@ from typing import IO, Any
 import xxhash
 
 from dd_lightning.errors import SettingError
-from dd_lightning.tasks.data.encodings import UTF8, as_utf8
+from dd_lightning.settings.encodings import UTF8
+from dd_lightning.tasks.data.encodings import as_utf8
 from dd_lightning.tasks.data.fetch import expect, open_file
 from dd_lightning.tasks.data.files import (
     File,

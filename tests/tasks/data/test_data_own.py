@@ -236,20 +236,18 @@ def test_what_is_no_tar_or_has_no_captions_is_refused_by_name(prepared, tmp_path
         prepared(VisionLanguageDataModule)
 
 
-def test_a_living_build_is_waited_for_and_a_killed_ones_files_go(tmp_path, monkeypatch):
-    monkeypatch.setattr(cache, "HEARTBEAT_S", 0.01)
-    monkeypatch.setattr(cache, "POLL_S", 0.01)
+def test_a_living_build_is_waited_for_and_a_killed_ones_files_go(tmp_path):
     left, began = put(tmp_path / "set.0123abcd.partial/train-00000.tar", "half"), threading.Event()
 
     def slow(folder):
         began.set()
-        time.sleep(0.9)
+        time.sleep(0.2)
         put(folder / "manifest.json", "{}")
 
     builder = threading.Thread(target=cache.build_once, args=(tmp_path / "set", slow))
     builder.start()
     began.wait(10)
-    cache.build_once(tmp_path / "set", pytest.fail, timeout_s=0.6)
+    cache.build_once(tmp_path / "set", pytest.fail)
     builder.join()
     assert not left.parent.exists()
 

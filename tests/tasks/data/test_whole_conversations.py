@@ -115,11 +115,16 @@ def test_calls_and_answers_are_labelled_with_their_ends(tokenizer, template, exp
     assert tokenizer.decode([one for one in labels if one >= 0]) == expected
 
 
-@pytest.mark.parametrize("title", ["", "Our FAQ\n", "Messages;\n;\n", "Sales, May, 2026\n\n"])
-def test_capitals_and_a_title_give_the_result_of_a_clean_table(trained, tmp_path, title):
+def test_capitals_give_the_result_of_a_clean_table(trained, tmp_path):
     rows = "".join(f"why {number};so\n" for number in range(30))
     clean = trained(put(tmp_path / "clean" / "a.csv", f"question;answer\n{rows}"))
-    assert trained(put(tmp_path / "a.csv", f"{title}QUESTION; Answer\n{rows}")) == clean
+    assert trained(put(tmp_path / "a.csv", f"QUESTION; Answer\n{rows}")) == clean
+
+
+@pytest.mark.parametrize("title", ["Our FAQ\n", "Our FAQ;\n;\n", "Sales, May, 2026\n\n", "\n"])
+def test_a_title_above_the_header_is_named(trained, tmp_path, title):
+    with pytest.raises(SettingError, match="if a title stands above the header, remove it"):
+        trained(put(tmp_path / "a.csv", f"{title}question;answer\nwhy;so\n"))
 
 
 def test_a_row_of_data_is_not_taken_for_the_header(trained, tmp_path):
@@ -128,8 +133,8 @@ def test_a_row_of_data_is_not_taken_for_the_header(trained, tmp_path):
     assert "hello" in trained(put(tmp_path / "a.csv", "TEXT\nhello\ntext\nworld\n"))[0]
 
 
-def test_a_table_of_images_may_have_capitals_and_a_title(tmp_path):
+def test_a_table_of_images_may_have_capitals(tmp_path):
     put(tmp_path / "a.bmp", swatch(1))
-    file = put(tmp_path / "a.csv", "Photos\nIMAGE,QUESTION,ANSWER\na.bmp,the,river\n")
+    file = put(tmp_path / "a.csv", "IMAGE,QUESTION,ANSWER\na.bmp,the,river\n")
     data = CaptionStreamDataModule(str(file), validation=False, batch_size=1, num_workers=0)
     assert (train(attached(data, tmp_path), 1)[0]["labels"] >= 0).sum() == 2
