@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 SYNCER = "protocol.config.SyncerConfig"
 OF_FILES = {  # by file of conf/ and prefix: the classes that no `_target_` names
-    "config": {"study.": "lab.report.measures.StudyPlan"},
+    "config": {"study.": "experiment.settings.study.StudyPlan"},
     "learner/single": {"learner.": "experiment.settings.tree.Learner"},
     "algorithm/auto": {"algorithm.": "protocol.config.AlgorithmConfig"},
     "timeouts/default": {"timeouts.": "protocol.config.Timeouts"},

@@ -1,4 +1,4 @@
-"""Asks Slurm or Ray for the memory of a job, unless the user has done so."""
+"""Works out the memory of a run's jobs, for Slurm, Ray and `estimate`."""
 
 from __future__ import annotations
 
@@ -7,13 +7,20 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.learner.process.machine import node_memory
+from dd_lightning.protocol.config import AUTO, SyncerConfig
+from dd_lightning.settings.nested import value_at
 
 SMALL_MODEL = 20_000_000  # parameters; up to here the scheduler's default memory is left alone
 SLURM_MEMORY = ("mem_per_cpu", "mem_per_gpu")  # other ways to book memory
 SBATCH_MEMORY = ("SBATCH_MEM_PER_NODE", "SBATCH_MEM_PER_CPU", "SBATCH_MEM_PER_GPU")
 WHOLE_NODE = 0  # as sbatch's --mem
+EVALUATOR_BYTES_A_PARAMETER = 12  # its model, the checkpoint that it loads, and activations
+EVALUATOR_BYTES_IF_FROZEN = 8  # the checkpoint lacks a frozen parameter
+OPTIMIZER_KIND = "task.module.optimizer.kind"
 
 
 def with_memory(settings: Settings, options: Mapping[str, Any], num_bytes: int) -> dict[str, Any]:
@@ -72,3 +79,16 @@ def with_learner_memory(
         has_half_weights(settings),
     )
     return with_memory(settings, options, needed)
+
+
+def evaluator_memory(settings: Settings, parameters: float, frozen: float = 0) -> int:
+    """Return the bytes of the evaluator, which runs beside the first syncer. A script has none."""
+    needed = EVALUATOR_BYTES_A_PARAMETER * parameters + EVALUATOR_BYTES_IF_FROZEN * frozen
+    return 0 if settings.experiment.is_script else round(needed)
+
+
+def with_expected_merge(config: SyncerConfig, values: Mapping[str, Any]) -> SyncerConfig:
+    """Return the settings with the rule that `merge=auto` will take, where the task shows that."""
+    if config.algorithm.merge == AUTO and value_at(values, OPTIMIZER_KIND) == "muon":
+        return replace(config, algorithm=replace(config.algorithm, merge="average"))
+    return config

@@ -14,21 +14,18 @@ from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdo
 from pathlib import Path
 from typing import Any
 
-import hydra
-from hydra.core.global_hydra import GlobalHydra
 from hydra.core.hydra_config import HydraConfig
-from hydra.errors import HydraException
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, open_dict, read_write
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings import composing
 from dd_lightning.experiment.settings.command_line import check_run_folder
-from dd_lightning.experiment.settings.hydra_files import check_hydra_records, use_our_yaml_reader
-from dd_lightning.experiment.settings.refusals import one_line
+from dd_lightning.experiment.settings.hydra_files import check_hydra_records
 from dd_lightning.files import write_atomically
 from dd_lightning.host.users import writing_privately
-from dd_lightning.lab.commands.shared_flags import as_settings, quoted
-from dd_lightning.lab.report.stored_settings import flatten, given_values, name_of
+from dd_lightning.lab.commands.shared_flags import as_settings
+from dd_lightning.lab.report.stored_settings import given_values, name_of
 from dd_lightning.lab.report.tables import Results, load_results
 from dd_lightning.launch.commands.launch import (
     DRAWS_SIMULATION,
@@ -41,6 +38,7 @@ from dd_lightning.launch.resuming.own_code import MAIN, reread_code, targets_in
 from dd_lightning.launch.sweep import CURVE_POINTS, holds_run, read_status
 from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.masking import mask
+from dd_lightning.settings.nested import flatten
 
 __all__ = ["Results", "RunFailed", "compose", "launch", "load_results", "simulate"]
 
@@ -57,22 +55,10 @@ def compose(*overrides: str, config_dir: str | os.PathLike[str] | None = None) -
     """
     if not all(isinstance(word, str) for word in overrides):
         raise SettingError("compose takes each override as a string. For a list: compose(*list).")
-    words = as_settings(allow_engine_options(overrides))
-    if config_dir is not None:
-        path = Path(config_dir).expanduser().resolve()
-        if not path.is_dir():
-            raise SettingError(f"config_dir is {str(path)!r}; allowed: a folder that exists.")
-        words.append(f"hydra.searchpath=[{quoted(f'file://{path}')}]")
-    use_our_yaml_reader()
-    callers_hydra = GlobalHydra.instance().hydra
-    GlobalHydra.instance().clear()
-    try:
-        with hydra.initialize_config_module("dd_lightning.conf", version_base="1.3"):
-            return hydra.compose("config", words, return_hydra_config=True)
-    except HydraException as error:
-        raise SettingError(one_line(error)) from None
-    finally:
-        GlobalHydra.instance().hydra = callers_hydra
+    path = None if config_dir is None else Path(config_dir).expanduser().resolve()
+    if path is not None and not path.is_dir():
+        raise SettingError(f"config_dir is {str(path)!r}; allowed: a folder that exists.")
+    return composing.compose(as_settings(allow_engine_options(overrides)), path)
 
 
 def launch(config: DictConfig | Mapping[str, Any], folder: str | os.PathLike[str]) -> Path:

@@ -49,23 +49,17 @@ from dd_lightning.experiment.run_files import (
 )
 from dd_lightning.experiment.running.view import dashboard_lines
 from dd_lightning.experiment.settings.site_ranks import values_of
-from dd_lightning.experiment.settings.site_settings import merged, with_sites
+from dd_lightning.experiment.settings.site_settings import with_sites
+from dd_lightning.experiment.settings.study import StudyPlan
 from dd_lightning.experiment.settings.tree import LAST, check_settings
 from dd_lightning.files import naming_errors, taking_turns, write_atomically
 from dd_lightning.host.forks import PR_SET_PDEATHSIG
 from dd_lightning.host.locks import lock, try_lock
 from dd_lightning.lab.report.code_versions import edited_since
-from dd_lightning.lab.report.measures import (
-    StudyPlan,
-    as_list,
-    more_is_better,
-    read_job,
-    with_task_directions,
-)
+from dd_lightning.lab.report.measures import as_list, more_is_better, read_job, with_task_directions
 from dd_lightning.lab.report.stored_settings import (
     changes_job,
     class_name,
-    flatten,
     labelled,
     name_of,
     swept_names,
@@ -78,6 +72,7 @@ from dd_lightning.records.points import SWEPT as SWEPT_KEY
 from dd_lightning.records.summary import read_summary, total_of
 from dd_lightning.records.tape import SUMMARY, TAPE, runs_in
 from dd_lightning.settings.masking import mask
+from dd_lightning.settings.nested import flatten, merged
 from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored, write_stored

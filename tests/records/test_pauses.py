@@ -2,8 +2,9 @@
 
 import pytest
 
+from dd_lightning.experiment.settings.study import StudyPlan
 from dd_lightning.lab.report import figures
-from dd_lightning.lab.report.measures import MEASURES, StudyPlan, StudyRun
+from dd_lightning.lab.report.measures import MEASURES, StudyRun
 from dd_lightning.records.running_summary import RunRecord
 from tests.tapes import Tape
 

@@ -11,7 +11,8 @@ from hydra.core.global_hydra import GlobalHydra
 
 from dd_lightning.cli import main
 from dd_lightning.experiment.run_files import JOB
-from dd_lightning.lab.report.measures import StudyPlan, check_objective, objective_of
+from dd_lightning.experiment.settings.study import StudyPlan
+from dd_lightning.lab.report.measures import check_objective, objective_of
 from dd_lightning.lab.report.study import read_study
 from dd_lightning.launch import sweep
 from dd_lightning.launch.commands import launch as app

@@ -8,8 +8,8 @@ import pytest
 import yaml
 
 from dd_lightning.cli import main
+from dd_lightning.experiment.settings.study import StudyPlan
 from dd_lightning.lab.report import study_report
-from dd_lightning.lab.report.measures import StudyPlan
 from dd_lightning.lab.report.study import Study, read_study
 from dd_lightning.lab.report.study_report import (
     Point,

@@ -10,19 +10,19 @@ import pytest
 import yaml
 
 from dd_lightning.cli import main
+from dd_lightning.experiment.settings.study import StudyPlan
 from dd_lightning.lab.report.measures import (
-    StudyPlan,
     StudyRun,
     learner_accuracy,
     loss_at_equal_tokens,
     measure_of,
+    read_plan,
     seconds_to_loss,
 )
 from dd_lightning.lab.report.series import Series
 from dd_lightning.lab.report.study import Spread, cell, compare, read_study, titles
 from dd_lightning.records import summarize
 from dd_lightning.records.summary import write_summary
-from dd_lightning.settings.reading import read_struct
 from tests.tapes import Tape
 
 pytestmark = pytest.mark.unit
@@ -310,7 +310,7 @@ def test_what_is_drawn_by_default():
 )
 def test_a_wrong_study_is_refused_by_name(values, said):
     with pytest.raises(ValueError, match=said):
-        read_struct(StudyPlan, values, "study.")
+        read_plan(values)
 
 
 def test_any_metric_of_the_task_is_a_measure():
@@ -321,4 +321,4 @@ def test_any_metric_of_the_task_is_a_measure():
     assert measure_of("worst_group_loss").of(run) == 3.0
     assert measure_of("worst_group_loss").of(StudyRun({"metrics": {}})) is None
     with pytest.raises(ValueError, match=r"study.measures has 'metric.x'; allowed: .*metrics.NAME"):
-        StudyPlan(measures=("metric.x",))
+        read_plan({"measures": ["metric.x"]})

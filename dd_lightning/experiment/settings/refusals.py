@@ -19,7 +19,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.command_line import quoted_twice
 from dd_lightning.experiment.settings.network import LINK_SETTINGS, WanProfile
 from dd_lightning.extras import SWEEP_CHOICES
-from dd_lightning.lab.report.stored_settings import flatten
+from dd_lightning.settings.nested import flatten
 from dd_lightning.settings.reading import did_you_mean
 
 WHOLE_FILES = ("experiment", "arm", "method", "condition")  # groups whose files set any setting

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from dd_lightning.algorithm.checks import refuse
@@ -71,3 +71,20 @@ def nodes_of(job: Mapping[str, Any] | None) -> int:
     """Return the nodes that the options of a job ask for at least."""
     least = str((job or {}).get("nodes")).partition("-")[0]
     return max(1, int(least)) if least.isdecimal() else 1
+
+
+def gpus_per_node(options: Mapping[str, Any]) -> int:
+    """Return how many GPUs these `sbatch` options book on each node, or 0 if they do not say."""
+
+    def count(entries: Sequence[str]) -> int:  # each is [TYPE:]COUNT, or TYPE for one
+        numbers = (entry.rpartition(":")[2] for entry in entries if entry)
+        return sum(int(number) if number.isdecimal() else 1 for number in numbers)
+
+    def entries(name: str) -> list[str]:
+        given = options.get(name) or ""
+        return ",".join(map(str, given if isinstance(given, list) else [given])).split(",")
+
+    gres = [entry for entry in entries("gres") if entry.partition(":")[0] == "gpu"]
+    nodes = str(options.get("nodes") or 1)
+    in_all = count(entries("gpus")) // int(nodes) if nodes.isdecimal() else 0
+    return count(entries("gpus_per_node")) or count(gres) or in_all

@@ -15,6 +15,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.site_gpus import GPUS_PER_NODE, Gpus, nodes_of, read_gpus
 from dd_lightning.files import is_url
 from dd_lightning.settings.masking import ARGUMENTS, bare_url
+from dd_lightning.settings.nested import merged
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import parse_yaml, read_text
 from dd_lightning.transport.addresses import parse_address
@@ -335,12 +336,3 @@ def _nested(pairs: Iterable[tuple[Any, Any]]) -> dict[str, Any]:
             value = {part: value}
         nested = merged(nested, value)
     return nested
-
-
-def merged(base: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge two nested mappings into a new one. The values of `own` win."""
-    result = dict(base)
-    for key, value in own.items():
-        nested = isinstance(value, Mapping) and isinstance(base.get(key), Mapping)
-        result[key] = merged(base[key], value) if nested else value
-    return result

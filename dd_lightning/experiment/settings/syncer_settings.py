@@ -13,6 +13,7 @@ from typing import Any
 
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.settings.nested import set_value, value_at
 from dd_lightning.settings.reading import check_keys
 
 GROUP = "syncer"
@@ -39,32 +40,6 @@ REFUSED = {  # fields that the group does not take, and what to do instead
     "stands_for": "Give simulate.parameters.",
 }
 OPEN = tuple(name for name in SyncerConfig.__struct_fields__ if name not in REFUSED)
-
-
-def _names(values: Any, key: str) -> list[str]:
-    """Split a dotted key. A name that `values` has, such as a site's, keeps its own dots."""
-    if not isinstance(values, Mapping) or "." not in key:
-        return key.split(".")
-    sections = (section for section in map(str, values) if key.startswith(f"{section}."))
-    first = max(sections, key=len, default=key.partition(".")[0])
-    return [first, *_names(values.get(first), key[len(first) + 1 :])]
-
-
-def value_at(values: Any, key: str) -> Any:
-    """Return the value of a dotted key, or None where it is missing."""
-    for name in _names(values, key):
-        values = values.get(name) if isinstance(values, Mapping) else None
-    return values
-
-
-def set_value(values: dict[str, Any], key: str, value: Any) -> None:
-    """Set a dotted key, and make the mappings that lead to it."""
-    *groups, last = _names(values, key)
-    for name in groups:
-        if not isinstance(values.get(name), dict):
-            values[name] = {}
-        values = values[name]
-    values[last] = value
 
 
 def stored_key(key: str) -> str:

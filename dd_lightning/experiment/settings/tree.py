@@ -40,17 +40,11 @@ from dd_lightning.experiment.settings.site_settings import (
     SITES,
     Share,
     Site,
-    merged,
     sites_of,
 )
+from dd_lightning.experiment.settings.study import LOSS, StudyPlan
 from dd_lightning.experiment.settings.syncer_settings import syncer_config, with_stored_keys
 from dd_lightning.host.disks import is_on_network_disk
-from dd_lightning.lab.report.measures import (
-    DEFAULT,
-    StudyPlan,
-    check_objective,
-    with_task_directions,
-)
 from dd_lightning.protocol.config import (
     AUTO,
     PRESETS,
@@ -62,6 +56,7 @@ from dd_lightning.protocol.config import (
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.protocol.saving.checkpoint_interval import automatic_interval_s
 from dd_lightning.records.loggers import LOGGER_KINDS, check_loggers
+from dd_lightning.settings.nested import merged
 from dd_lightning.settings.reading import check_keys, read_struct
 from dd_lightning.transport.addresses import PORTS_A_SYNCER, all_addresses, parse_address
 
@@ -260,7 +255,7 @@ class Experiment(Struct, frozen=True, kw_only=True):
     checkpoint: Checkpoint
     simulate: Simulate
     study: dict[str, Any] | None = None
-    objective: str | list[str] = DEFAULT
+    objective: str | list[str] = LOSS
     merge_threads: Any = None  # an alias of syncer.merge_threads
     syncer: dict[str, Any] | None = None  # see syncer_settings.py
     syncers: AtLeast1 = 1
@@ -672,8 +667,7 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
         JoinLeaveSchedule.from_config(values)
     for sentence in _without_effect(experiment):
         _warn(sentence)
-    study = read_struct(StudyPlan, experiment.study, "study.")
-    check_objective(experiment.objective, with_task_directions(study, experiment.task))
+    read_struct(StudyPlan, experiment.study, "study.")
     network = WanProfile.from_config(experiment.network)
     faults = FaultPlan.load(experiment.chaos, run_shape(values))
     if is_baseline:

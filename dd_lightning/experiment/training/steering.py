@@ -11,7 +11,8 @@ from dd_lightning.experiment.settings.permissions import (
     keys_with,
     permissions_of,
 )
-from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS, value_at
+from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
+from dd_lightning.settings.nested import value_at
 
 STEERABLE = keys_with(May.STEER)  # beside the optimizer's
 

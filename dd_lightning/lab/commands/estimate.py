@@ -13,16 +13,24 @@ from dataclasses import asdict
 from typing import Any
 
 from msgspec.structs import replace
+from omegaconf import open_dict
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.job_sizes import has_half_weights, state_parts
+from dd_lightning.experiment.job_sizes import (
+    evaluator_memory,
+    has_half_weights,
+    state_parts,
+    with_expected_merge,
+)
 from dd_lightning.experiment.settings.command_line import (
     check_learners,
     check_site_keys,
     with_open_keys,
 )
+from dd_lightning.experiment.settings.composing import compose, in_one_line
 from dd_lightning.experiment.settings.network import WanProfile
+from dd_lightning.experiment.settings.site_ranks import values_of
 from dd_lightning.experiment.settings.site_settings import sites_of, with_sites
 from dd_lightning.experiment.settings.tree import NO_NETWORK, check_settings, is_data_parallel
 from dd_lightning.lab.commands.estimate_flags import make_parser
@@ -48,12 +56,10 @@ from dd_lightning.lab.commands.estimate_text import (
     size,
 )
 from dd_lightning.lab.commands.shared_flags import as_settings, sites_setting
-from dd_lightning.lab.report.stored_settings import is_below
 from dd_lightning.lab.simulate.estimate import Estimate, Machine, estimate_run
 from dd_lightning.lab.simulate.estimate_defaults import DEFAULT_MEMORY_BYTES
 from dd_lightning.lab.simulate.estimate_plan import Plan, Planner, Run
 from dd_lightning.lab.simulate.goodput import FleetParameters, simulate_fleet
-from dd_lightning.launch.clusters.syncer_job import evaluator_memory, with_expected_merge
 from dd_lightning.learner.process.machine import CPUS_PER_GPU, codec_threads, node_memory
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.defaults.merge_cost import USUAL_TENSORS
@@ -64,9 +70,9 @@ from dd_lightning.protocol.saving.checkpoint_interval import (
     checkpoint_interval_s,
 )
 from dd_lightning.protocol.saving.checkpoints import mirror_interval_s
+from dd_lightning.settings.nested import is_below
 from dd_lightning.syncer.machine import checkpoint_bytes, free_cores, request_for
 
-CONFIG_MODULE = "dd_lightning.conf"
 ENDLESS = -1  # as trainer.max_steps
 LONG_RUN_STEPS = 10**6  # for which `auto` chooses under --steps -1
 UNKNOWN_STEP_S = 1.0
@@ -434,22 +440,11 @@ def _storage(
 
 
 def _compose(overrides: list[str]) -> dict[str, Any]:
-    from hydra import compose, initialize_config_module
-    from hydra.core.global_hydra import GlobalHydra
-    from hydra.errors import HydraException
-    from omegaconf.errors import OmegaConfBaseException
-
-    from dd_lightning.experiment.settings.site_ranks import values_of
-    from dd_lightning.launch.commands.launch import one_line
-
-    GlobalHydra.instance().clear()
-    try:
-        with initialize_config_module(CONFIG_MODULE, version_base="1.3"):
-            config = compose("config", overrides=with_open_keys(overrides))
-        values = values_of(config)
-    except (HydraException, OmegaConfBaseException) as error:
-        raise SettingError(one_line(error)) from error
-    assert isinstance(values, dict)  # a Hydra configuration is a mapping
+    config = compose(with_open_keys(overrides))
+    with open_dict(config):
+        del config["hydra"]
+    with in_one_line():
+        values: dict[str, Any] = values_of(config)
     return values
 
 

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from dd_lightning.experiment.settings.syncer_settings import value_at
 from dd_lightning.lab.simulate.estimate_defaults import BATCH_TOKENS
 from dd_lightning.lab.simulate.estimate_plan import Workload
 from dd_lightning.protocol.messages import TensorInfo
+from dd_lightning.settings.nested import value_at
 
 BATCH = ("task.data.batch_size", "task.data.sequence_length", "trainer.accumulate_grad_batches")
 FLOP_A_TOKEN = 6  # of a dense language model, for each parameter, forward and backward

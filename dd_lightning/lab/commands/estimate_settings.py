@@ -11,7 +11,7 @@ from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.command_line import with_open_keys
 from dd_lightning.experiment.settings.network import WanProfile
-from dd_lightning.experiment.settings.site_gpus import nodes_of
+from dd_lightning.experiment.settings.site_gpus import gpus_per_node, nodes_of
 from dd_lightning.experiment.settings.site_settings import (
     CURRENCY,
     DATA_FILES,
@@ -19,14 +19,13 @@ from dd_lightning.experiment.settings.site_settings import (
     all_faults,
     sites_of,
 )
-from dd_lightning.experiment.settings.syncer_settings import value_at
 from dd_lightning.experiment.settings.tree import Settings, learner_values
 from dd_lightning.lab.commands.estimate_model import BATCH, Workloads
 from dd_lightning.lab.commands.estimate_places import Places, places_of, region_of
-from dd_lightning.lab.report.stored_settings import flatten, is_below, name_of
+from dd_lightning.lab.report.stored_settings import name_of
 from dd_lightning.lab.simulate.estimate import Machine
 from dd_lightning.lab.simulate.estimate_plan import Candidate
-from dd_lightning.launch.clusters.slurm_scripts import gpus_per_node
+from dd_lightning.settings.nested import flatten, is_below, value_at
 from dd_lightning.settings.yaml_files import read_yaml
 
 SHAPE = ("nodes", "gpus_per_node", "gpus", "gres", "num_gpus")  # of a learner's job

@@ -18,8 +18,9 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig
 
 from dd_lightning.errors import ExitCode, SettingError, report_error
+from dd_lightning.experiment.settings.composing import WRONG_SETTINGS, PastHydra, errors_raised
 from dd_lightning.experiment.settings.hydra_files import lazy_help_allowed, use_our_yaml_reader
-from dd_lightning.launch.commands.launch import WRONG_SETTINGS, PastHydra, errors_raised, one_line
+from dd_lightning.experiment.settings.refusals import one_line
 from dd_lightning.tasks.data.shards import read_manifest
 
 

@@ -23,8 +23,8 @@ from rich.text import Text
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.run_files import JOB, claim_report
+from dd_lightning.experiment.settings.study import StudyPlan
 from dd_lightning.host.users import writing_privately
-from dd_lightning.lab.report.measures import StudyPlan
 from dd_lightning.lab.report.page import is_reported, report_run
 from dd_lightning.lab.report.stored_settings import name_of, only_draws, typed_value
 from dd_lightning.records.tape import PAGE, SUMMARY, runs_in

@@ -15,17 +15,12 @@ from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.code_versions import CODE
 from dd_lightning.lab.report.grouping import Grouping
 from dd_lightning.lab.report.measures import StudyRun
-from dd_lightning.lab.report.stored_settings import (
-    flatten,
-    given_values,
-    is_below,
-    is_condition,
-    swept_names,
-)
+from dd_lightning.lab.report.stored_settings import given_values, is_condition, swept_names
 from dd_lightning.records.loggers import STATES, SWEEP
 from dd_lightning.records.points import BYTES_AXIS, SECONDS_AXIS, TRAIN, VALIDATION
 from dd_lightning.records.quality import own_metric, validation_set_of
 from dd_lightning.records.tape import runs_in
+from dd_lightning.settings.nested import flatten, is_below
 from dd_lightning.settings.yaml_files import read_stored
 
 VALIDATION_LOSS = "validation_loss"

@@ -12,7 +12,8 @@ from typing import Any
 
 from dd_lightning.lab.report.code_versions import CODE, version_names
 from dd_lightning.lab.report.measures import StudyRun
-from dd_lightning.lab.report.stored_settings import changes_result, flatten, is_below
+from dd_lightning.lab.report.stored_settings import changes_result
+from dd_lightning.settings.nested import flatten, is_below
 from dd_lightning.settings.yaml_files import read_stored
 
 SEED = "seed"

@@ -12,12 +12,13 @@ import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
-from msgspec import Meta, Struct, structs
+from msgspec import structs
 
 from dd_lightning.checksums import read_json
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.study import LOSS, StudyPlan
 from dd_lightning.lab.report.series import Series
 from dd_lightning.records.quality import direction_of, metric_label
 from dd_lightning.records.running_summary import read_results
@@ -26,123 +27,44 @@ from dd_lightning.records.tape import finite
 from dd_lightning.settings.reading import did_you_mean, read_struct
 
 JOB = "job.json"  # in the folder of a run: what the launcher records of a job of a sweep
-LOSS = "validation_loss"
 SPEED_UP = "speed_up"  # needs the other runs of a study, so `read_study` fills it in
 TIME_TO_LOSS = "seconds_to_loss"
 OF_MERGES = "merge."  # begins the measure of a number that the merge rule logs
 LOGGED = ("metrics.", OF_MERGES)
 TIMES = ("seconds", "training_seconds", TIME_TO_LOSS, "seconds_to_tokens")
 COSTS = ("seconds", "bytes", "faults")  # of a run, against which its loss is drawn
-TOKENS = ("tokens", "tokens_merged")  # every table has one of them
-HAPPENED = ("effective_h", "bits", "tokens_merged_share")  # which a setting only asks for
-COLUMNS = (
-    LOSS,
-    *HAPPENED,
-    *TOKENS,
-    "training_seconds",
-    "bytes",
-    "goodput",
-    "contributors",
-    "faults",
-)
-CURVES = ("steps", "tokens", "seconds", "bytes")
-DEFAULT = LOSS  # objective of a sweep that names none
 TARGETS = {"seconds_to_loss": "target_loss", "seconds_to_tokens": "target_tokens"}
 
-# --- The plan of a study: the key `study` of an experiment ----------------------------------------
+# --- The measures that the plan of a study names --------------------------------------------------
 
 
-class StudyPlan(Struct, frozen=True, kw_only=True):
-    """How the runs of a sweep are shown together. A sweep without a plan has the defaults."""
+def read_plan(study: Mapping[str, Any] | None) -> StudyPlan:
+    """Read the settings `study.*`. Raises SettingError for a wrong one, or an unknown measure."""
+    plan = read_struct(StudyPlan, study, "study.")
+    for setting in ("measures", "draw", "maximize", "minimize"):
+        for name in getattr(plan, setting):
+            if name != TIME_TO_LOSS:  # A study can choose that target, but a single run cannot.
+                check_measure(plan, name, f"study.{setting} has")
+    return plan
 
-    # what the study asks, in one sentence; null: made from what was swept
-    question: str | None = None
-    # setting on the horizontal axis, by its dotted name; null: the first swept number, or with
-    # `x_label` the first swept setting
-    x: str | None = None
-    # label of that axis, with the unit; null: the setting's name
-    x_label: str | None = None
-    # setting of which each value has a line; null: all swept settings but x
-    lines: str | None = None
-    # columns of the table
-    measures: Annotated[tuple[str, ...], Meta(min_length=1)] = COLUMNS
-    # measures that are drawn; empty: the first column
-    draw: Annotated[tuple[str, ...], Meta(max_length=3)] = ()
-    # measures of which more is better, as [metrics.val_acc], beside those of task.maximize
-    maximize: tuple[str, ...] = ()
-    # measures of which less is better
-    minimize: tuple[str, ...] = ()
-    # horizontal axes of the loss curves
-    curves: tuple[str, ...] = CURVES
-    # further settings that get a column in the table, by their dotted names
-    settings: tuple[str, ...] = ()
-    # the study_runs.csv of an earlier study, whose rows are shown too; or benchmark
-    stored: str | None = None
-    # settings, or groups of them, in which a run must equal stored ones to stand beside them
-    fixed: tuple[str, ...] = ()
-    # for the measure seconds_to_loss; null: the highest final loss of the runs
-    target_loss: float | None = None
-    # for the measure seconds_to_tokens
-    target_tokens: float | None = None
-    # a swept value, with whose runs all others are compared, seed by seed
-    baseline: str | int | float | None = None
-    # [from, to] in seconds: draw who computes, waits and sends; needs launcher.step_log
-    timeline: tuple[float, float] | None = None
-    # named groups of settings and the chosen one, which the experiment's own file refers to
-    arm: str | None = None
-    arms: dict[str, Any] | None = None
-    # what figures and sentences call a swept value, as {data_parallel: DDP}
-    labels: dict[str, str] | None = None
 
-    def __post_init__(self) -> None:
-        for setting in ("measures", "draw", "maximize", "minimize"):
-            for name in getattr(self, setting):
-                if name != TIME_TO_LOSS:  # A study can choose that target, but a single run cannot.
-                    self.check_measure(name, f"study.{setting} has")
-        if both := {*self.maximize} & {*self.minimize}:
-            raise SettingError(
-                f"study.maximize and study.minimize both have {min(both)}; allowed: one."
-            )
-        if set(self.curves) - set(CURVES):
-            raise SettingError(
-                f"study.curves is {list(self.curves)}; allowed: some of {list(CURVES)}."
-            )
-        if self.timeline is not None and not 0 <= self.timeline[0] < self.timeline[1]:
-            raise SettingError(
-                f"study.timeline is {list(self.timeline)}; allowed: null, or [from, to] in seconds."
-            )
-        if self.labels and len(set(self.labels.values())) < len(self.labels):
-            raise SettingError(f"study.labels is {self.labels}; allowed: labels that all differ.")
-        if self.arms and self.arm not in self.arms:
-            raise SettingError(f"study.arm is {self.arm!r}; allowed: {' | '.join(self.arms)}.")
+def check_measure(plan: StudyPlan, name: str, who: str, left_out: Sequence[str] = ()) -> None:
+    """Raise SettingError for no measure, one of `left_out`, and one whose target is not given.
 
-    def check_measure(self, name: str, who: str, left_out: Sequence[str] = ()) -> None:
-        """Raise ValueError for no measure, one of `left_out`, and one whose target is not given.
-
-        Args:
-            who: how the message begins, as "study.draw has".
-        """
-        allowed = [one for one in MEASURES if one not in left_out]
-        if name not in allowed and not name.startswith(LOGGED):
-            raise SettingError(
-                f"{who} {name!r}; allowed: {', '.join(allowed)}, metrics.NAME, merge.NAME."
-                f"{did_you_mean(name, allowed)}"
-            )
-        target = TARGETS.get(name)
-        if target is not None and getattr(self, target) is None:
-            raise SettingError(
-                f"study.{target} is null, but {who} {name}; give the value whose time is asked for."
-            )
-
-    @property
-    def tabled(self) -> tuple[str, ...]:
-        """The measures of the table. Losses cannot be compared without the tokens behind them."""
-        return self.measures if {*TOKENS} & {*self.measures} else (*self.measures, "tokens")
-
-    @property
-    def drawn(self) -> tuple[str, ...]:
-        """The measures that are drawn."""
-        return self.draw or self.measures[:1]
+    Args:
+        who: how the message begins, as "study.draw has".
+    """
+    allowed = [measure for measure in MEASURES if measure not in left_out]
+    if name not in allowed and not name.startswith(LOGGED):
+        raise SettingError(
+            f"{who} {name!r}; allowed: {', '.join(allowed)}, metrics.NAME, merge.NAME."
+            f"{did_you_mean(name, allowed)}"
+        )
+    target = TARGETS.get(name)
+    if target is not None and getattr(plan, target) is None:
+        raise SettingError(
+            f"study.{target} is null, but {who} {name}; give the value whose time is asked for."
+        )
 
 
 # --- A run, and what is read of it ----------------------------------------------------------------
@@ -165,7 +87,7 @@ class StudyRun:
     def read(cls, folder: Path, config: Mapping[str, Any], **given: Any) -> StudyRun:
         """The run in a folder that has a summary."""
         series = read_results(folder).series.without_stops()
-        plan = read_struct(StudyPlan, config.get("study"), "study.")
+        plan = read_plan(config.get("study"))
         return cls(read_summary(folder), series, plan, folder=folder, config=config, **given)
 
 
@@ -427,7 +349,13 @@ def check_objective(given: str | Sequence[str], plan: StudyPlan) -> None:
     if not given:
         raise SettingError(f"objective is {given!r}; allowed: a measure, or a list of some.")
     for name in as_list(given):
-        plan.check_measure(name, "objective is", left_out=("loss_at_equal_tokens", SPEED_UP))
+        check_measure(plan, name, "objective is", left_out=("loss_at_equal_tokens", SPEED_UP))
+
+
+def check_study(values: Mapping[str, Any]) -> None:
+    """Raise SettingError if a run's study, task or objective names a measure that there is not."""
+    plan = with_task_directions(read_plan(values.get("study")), values["task"])
+    check_objective(values["objective"], plan)
 
 
 def objective_of(folder: Path, values: Mapping[str, Any]) -> Any:
@@ -435,6 +363,6 @@ def objective_of(folder: Path, values: Mapping[str, Any]) -> Any:
 
     It is None where nothing was measured.
     """
-    given, run = values.get("objective", DEFAULT), StudyRun.read(folder, values)
+    given, run = values.get("objective", LOSS), StudyRun.read(folder, values)
     found = [measure_of(name).of(run) for name in as_list(given)]
     return found[0] if isinstance(given, str) else found

@@ -12,10 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.study import StudyPlan
 from dd_lightning.lab.report.grouping import SEED, VERSION, version_of
-from dd_lightning.lab.report.measures import LOGGED, MEASURES, StudyPlan, StudyRun
-from dd_lightning.lab.report.stored_settings import flatten, is_below, typed_value
+from dd_lightning.lab.report.measures import LOGGED, MEASURES, StudyRun
+from dd_lightning.lab.report.stored_settings import typed_value
 from dd_lightning.settings.masking import mask
+from dd_lightning.settings.nested import flatten, is_below
 from dd_lightning.settings.yaml_files import read_text
 
 BENCHMARK = "benchmark"  # as `study.stored`: the rows that come with the package

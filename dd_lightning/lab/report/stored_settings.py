@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from dd_lightning.errors import SettingError
+from dd_lightning.settings.nested import is_below
 from dd_lightning.settings.yaml_files import parse_yaml
 
 ARMS = ("study.arm", "study.arms")  # other settings take their values from these
@@ -49,11 +50,6 @@ def swept_names(hydra: Mapping[str, Any]) -> list[str]:
     return [override.key_or_group for override in parsed if override.is_sweep_override()]
 
 
-def is_below(name: str, parents: Iterable[str]) -> bool:
-    """Whether a dotted name is one of `parents`, or lies inside one of them."""
-    return any(f"{name}.".startswith(f"{parent}.") for parent in parents)
-
-
 def is_condition(name: str) -> bool:
     """Whether a setting describes the world in which a run trains, and not how it trains."""
     return name == "task" or is_below(name, ("network", "chaos", "condition", "simulate"))
@@ -72,15 +68,6 @@ def changes_job(name: str) -> bool:
 def changes_result(name: str) -> bool:
     """Whether two runs that differ in this setting must not be averaged."""
     return changes_job(name) and not is_below(name, (*RECORDING, "study.arms"))
-
-
-def flatten(values: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
-    """Return nested settings by their dotted names."""
-    flat: dict[str, Any] = {}
-    for key, value in values.items():
-        name = f"{prefix}{key}"
-        flat |= flatten(value, f"{name}.") if isinstance(value, Mapping) else {name: value}
-    return flat
 
 
 def short(setting: str) -> str:

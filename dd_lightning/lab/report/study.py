@@ -19,23 +19,21 @@ import yaml
 from msgspec import structs
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.study import COLUMNS, HAPPENED, LOSS, TOKENS, StudyPlan
 from dd_lightning.lab.report.code_versions import CODE, UNEDITED, have_same_code
 from dd_lightning.lab.report.grouping import SEED, UNSET, VERSION, Grouping, version_of
 from dd_lightning.lab.report.measures import (
-    COLUMNS,
     COSTS,
-    HAPPENED,
     JOB,
-    LOSS,
     SPEED_UP,
     TIME_TO_LOSS,
     TIMES,
-    TOKENS,
-    StudyPlan,
     StudyRun,
     as_list,
+    check_measure,
     measure_of,
     read_job,
+    read_plan,
 )
 from dd_lightning.lab.report.stored_rows import (
     FIXED,
@@ -56,7 +54,6 @@ from dd_lightning.lab.report.style import LINES
 from dd_lightning.records.quality import own_metric
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask
-from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored
 
 OVERRIDES = Path(".hydra") / "overrides.yaml"  # what Hydra records of a job
@@ -215,9 +212,7 @@ def read_study(folders: Iterable[Path], changes: Mapping[str, Any] | None = None
     if not runs:
         raise SettingError("a study needs a run that has ended; give the sweep's command again.")
     newest = max(found, key=lambda run: (run.folder / CONFIG).stat().st_mtime_ns)
-    plan = read_struct(
-        StudyPlan, {**(newest.config.get("study") or {}), **(changes or {})}, "study."
-    )
+    plan = read_plan({**(newest.config.get("study") or {}), **(changes or {})})
     has_default_measures = plan.measures == COLUMNS
     plan = _with_objective(plan, newest)
     if plan.measures == COLUMNS and (metric := own_metric(newest.summary["metrics"])):
@@ -229,7 +224,7 @@ def read_study(folders: Iterable[Path], changes: Mapping[str, Any] | None = None
         plan = with_default_measures(plan, runs, grouping.swept)
     if plan.target_loss is None and TIME_TO_LOSS in (*plan.measures, *plan.drawn):
         if stored:
-            plan.check_measure(TIME_TO_LOSS, "a study with stored rows has")
+            check_measure(plan, TIME_TO_LOSS, "a study with stored rows has")
         plan = structs.replace(plan, target_loss=common_loss(runs))
     equal_tokens = _equal_tokens(runs)
     for run in runs:

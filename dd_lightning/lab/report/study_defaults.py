@@ -6,9 +6,10 @@ from collections.abc import Sequence
 
 from msgspec import structs
 
-from dd_lightning.lab.report.measures import OF_MERGES, TIME_TO_LOSS, StudyPlan, StudyRun
-from dd_lightning.lab.report.stored_settings import is_below
+from dd_lightning.experiment.settings.study import StudyPlan
+from dd_lightning.lab.report.measures import OF_MERGES, TIME_TO_LOSS, StudyRun
 from dd_lightning.records.quality import validation_set_of
+from dd_lightning.settings.nested import is_below
 
 MOST_LOGGED_COLUMNS = 4  # of the numbers that merge rules have logged, and of validation sets
 

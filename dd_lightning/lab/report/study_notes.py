@@ -10,9 +10,10 @@ import math
 import re
 from collections.abc import Iterator, Sequence
 
+from dd_lightning.experiment.settings.study import LOSS
 from dd_lightning.lab.report.code_versions import CODE
 from dd_lightning.lab.report.grouping import SEED, UNSET
-from dd_lightning.lab.report.measures import LOSS, TIME_TO_LOSS, StudyRun, measure_of
+from dd_lightning.lab.report.measures import TIME_TO_LOSS, StudyRun, measure_of
 from dd_lightning.lab.report.series import STEPPING
 from dd_lightning.lab.report.stored_settings import titles
 from dd_lightning.lab.report.study import Group, Spread, Study

@@ -13,16 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 from dd_lightning.errors import SettingError, some_names
 from dd_lightning.experiment.settings.network import WanProfile
+from dd_lightning.experiment.settings.study import LOSS
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.report import style
 from dd_lightning.lab.report.latex import latex_table
-from dd_lightning.lab.report.measures import (
-    COSTS,
-    LOSS,
-    MEASURES,
-    StudyRun,
-    measure_of,
-)
+from dd_lightning.lab.report.measures import COSTS, MEASURES, StudyRun, measure_of
 from dd_lightning.lab.report.page import render_page
 from dd_lightning.lab.report.series import SPANS
 from dd_lightning.lab.report.stored_settings import short

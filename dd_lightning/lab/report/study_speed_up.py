@@ -13,9 +13,11 @@ from typing import Protocol
 
 import pandas as pd
 
+from dd_lightning.experiment.settings.study import LOSS
 from dd_lightning.lab.report.code_versions import have_same_code
-from dd_lightning.lab.report.measures import LOSS, StudyRun
-from dd_lightning.lab.report.stored_settings import changes_result, flatten, is_below
+from dd_lightning.lab.report.measures import StudyRun
+from dd_lightning.lab.report.stored_settings import changes_result
+from dd_lightning.settings.nested import flatten, is_below
 
 SECONDS = "training_seconds"
 LENGTH = ("trainer.max_steps", "trainer.max_epochs", "budget.tokens")

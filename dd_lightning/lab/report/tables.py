@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
+from dd_lightning.experiment.settings.study import LOSS
 from dd_lightning.lab.report.grouping import SEED, Grouping
-from dd_lightning.lab.report.measures import LOSS, MEASURES, OF_MERGES, StudyRun, measure_of
+from dd_lightning.lab.report.measures import MEASURES, OF_MERGES, StudyRun, measure_of
 from dd_lightning.lab.report.stored_settings import given_values
 from dd_lightning.lab.report.study import CONFIG, read_study, recorded_overrides
 from dd_lightning.records import read_tape

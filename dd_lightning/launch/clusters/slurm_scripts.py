@@ -17,6 +17,7 @@ from typing import Any
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.experiment.job_sizes import with_learner_memory
 from dd_lightning.experiment.running import restarts
+from dd_lightning.experiment.settings.site_gpus import gpus_per_node
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.host.ending import MOST_LEAVE_S
 from dd_lightning.launch.clusters.engine import RunProcesses, learner_job, syncer_job
@@ -265,22 +266,6 @@ def sbatch_options(options: Mapping[str, Any]) -> str:
             value = '"' + re.sub(r'["\\]', r"\\\g<0>", value) + '"'
         lines.append(f"#SBATCH {flag}{equals}{value}")
     return "\n".join(lines)
-
-
-def gpus_per_node(options: Mapping[str, Any]) -> int:
-    """Return how many GPUs these `sbatch` options book on each node, or 0 if they do not say."""
-
-    def count(entries: Sequence[str]) -> int:  # each is [TYPE:]COUNT, or TYPE for one
-        numbers = (entry.rpartition(":")[2] for entry in entries if entry)
-        return sum(int(number) if number.isdecimal() else 1 for number in numbers)
-
-    def entries(name: str) -> list[str]:
-        return _joined(options.get(name) or "").split(",")
-
-    gres = [entry for entry in entries("gres") if entry.partition(":")[0] == "gpu"]
-    nodes = str(options.get("nodes") or 1)
-    in_all = count(entries("gpus")) // int(nodes) if nodes.isdecimal() else 0
-    return count(entries("gpus_per_node")) or count(gres) or in_all
 
 
 def ranks_per_node(options: Mapping[str, Any]) -> int:

@@ -2,36 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
-from msgspec.structs import replace
-
-from dd_lightning.experiment.job_sizes import has_half_weights, with_memory
-from dd_lightning.experiment.settings.syncer_settings import value_at
+from dd_lightning.experiment.job_sizes import (
+    evaluator_memory,
+    has_half_weights,
+    with_expected_merge,
+    with_memory,
+)
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.protocol.config import AUTO, SyncerConfig
+from dd_lightning.protocol.config import AUTO
 
-EVALUATOR_BYTES_A_PARAMETER = 12  # its model, the checkpoint that it loads, and activations
-EVALUATOR_BYTES_IF_FROZEN = 8  # the checkpoint lacks a frozen parameter
-OPTIMIZER_KIND = "task.module.optimizer.kind"
 UNKNOWN_SIZE = (
     "The model's size is not known yet. For a large model give it, as launcher.parameters=1e9, and "
     "the jobs ask for the cores and the memory that they need."
 )
-
-
-def evaluator_memory(settings: Settings, parameters: float, frozen: float = 0) -> int:
-    """Return the bytes of the evaluator, which runs beside the first syncer. A script has none."""
-    needed = EVALUATOR_BYTES_A_PARAMETER * parameters + EVALUATOR_BYTES_IF_FROZEN * frozen
-    return 0 if settings.experiment.is_script else round(needed)
-
-
-def with_expected_merge(config: SyncerConfig, values: Mapping[str, Any]) -> SyncerConfig:
-    """Return the settings with the rule that `merge=auto` will take, where the task shows that."""
-    if config.algorithm.merge == AUTO and value_at(values, OPTIMIZER_KIND) == "muon":
-        return replace(config, algorithm=replace(config.algorithm, merge="average"))
-    return config
 
 
 def syncer_options(settings: Settings, index: int = 0) -> dict[str, Any]:

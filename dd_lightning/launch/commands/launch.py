@@ -7,24 +7,19 @@ only with HYDRA_FULL_ERROR=1); 130: interrupted.
 
 from __future__ import annotations
 
-import os
 import sys
 import warnings
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterable
+from contextlib import nullcontext
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
 import hydra
-import yaml
 from hydra.core.hydra_config import HydraConfig
-from hydra.errors import HydraException
 from hydra.types import RunMode
 from omegaconf import DictConfig
-from omegaconf.errors import (
-    OmegaConfBaseException,
-)
+from omegaconf.errors import OmegaConfBaseException
 
 from dd_lightning.errors import (
     ExitCode,
@@ -50,6 +45,7 @@ from dd_lightning.experiment.settings.command_line import (
     check_run_folder,
     with_open_keys,
 )
+from dd_lightning.experiment.settings.composing import WRONG_SETTINGS, PastHydra, errors_raised
 from dd_lightning.experiment.settings.hydra_files import (
     lazy_help_allowed,
     mask_hydra_records,
@@ -71,7 +67,7 @@ from dd_lightning.host.processes import ChildFailed, leave_at_once
 from dd_lightning.lab.commands.shared_flags import as_settings
 from dd_lightning.lab.report.aim_view import with_choices
 from dd_lightning.lab.report.code_versions import record_code
-from dd_lightning.lab.report.measures import StudyPlan, check_objective, objective_of
+from dd_lightning.lab.report.measures import check_study, objective_of
 from dd_lightning.lab.report.stored_settings import only_draws
 from dd_lightning.launch import sweep
 from dd_lightning.launch.clusters.cluster import RUNNING, engine_of, submit_run, watch_run
@@ -99,13 +95,10 @@ from dd_lightning.records.loggers import archive_aim_run
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.overrides import setting_as_typed
-from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import RunLock
 
-FULL_ERROR = "HYDRA_FULL_ERROR"
 DRAWS_SIMULATION = ContextVar("draws_simulation", default=True)  # its figures and its report
-WRONG_SETTINGS = (SettingError, HydraException, OmegaConfBaseException, yaml.YAMLError)
 
 
 class RunFailed(RuntimeError):
@@ -147,18 +140,6 @@ def main(argv: list[str] | None = None) -> None:
         close_fork_server()
 
 
-@contextmanager
-def errors_raised() -> Iterator[None]:
-    """In the block Hydra hands errors to its caller instead of printing them."""
-    before, os.environ[FULL_ERROR] = os.environ.get(FULL_ERROR), "1"
-    try:
-        yield
-    finally:
-        os.environ.pop(FULL_ERROR, None)
-        if before is not None:
-            os.environ[FULL_ERROR] = before
-
-
 def allow_engine_options(words: Iterable[str]) -> list[str]:
     """The command line, with those options marked that no configuration lists: the own ones of a
     cluster's engine, the syncer's, and `study.*`."""
@@ -183,10 +164,6 @@ def _job(config: DictConfig) -> Any:
         if HydraConfig.get().mode != RunMode.RUN:
             raise SettingError(said) from error
         raise PastHydra from SettingError(said)
-
-
-class PastHydra(BaseException):
-    """Carries its cause past Hydra, which would add lines of its own to the message."""
 
 
 # -------------------------------------------------------------------------------------------------
@@ -257,8 +234,7 @@ def _play_job(folder: Path, values: dict[str, Any]) -> Any:
     is_on_cluster = sweep.read_status(folder) != "finished" and _is_on_cluster(folder, values)
     status = sweep.read_status(folder)
     if status == "finished":
-        plan = read_struct(StudyPlan, values.get("study"), "study.")
-        check_objective(values["objective"], plan)
+        check_study(values)
         found = objective_of(folder, values)
         sweep.store_plan(folder, values.get("study"))
         print(f"skipped: {folder} has finished; objective {found}", flush=True)
@@ -377,6 +353,7 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
         values = with_order(name_aim_experiment(values, experiment), "mixed")
         values = with_choices(values, HydraConfig.get().runtime.choices, own_code(values))
     settings = check_settings(values)
+    check_study(settings.values)
     if settings.resume is None and (folder / TAPE).exists():
         allowed = "another one (hydra.run.dir, or --folder of `dd-lightning run`)"
         if settings.experiment.mode != "simulate":  # a simulation cannot be resumed

@@ -18,12 +18,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.run_files import CONFIG, SYNCER_CONFIG
 from dd_lightning.experiment.settings.permissions import FILES, May, permissions_of
-from dd_lightning.experiment.settings.syncer_settings import (
-    set_value,
-    stored_key,
-    syncer_key,
-    value_at,
-)
+from dd_lightning.experiment.settings.syncer_settings import stored_key, syncer_key
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.steering import is_among, is_steerable, of_site
 from dd_lightning.files import appearing, sync_folder, taking_turns
@@ -31,6 +26,7 @@ from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.masking import mask
+from dd_lightning.settings.nested import set_value, value_at
 from dd_lightning.settings.yaml_files import read_stored, write_stored
 
 ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback

@@ -13,7 +13,7 @@ from typing import Any
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.experiment.settings.permissions import OPTIMIZER
 from dd_lightning.experiment.settings.site_settings import sites_of
-from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS, value_at
+from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.steering import (
     has_one_rate,
@@ -26,6 +26,7 @@ from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records.tape import TAPE, TapeWriter, last_second
 from dd_lightning.settings.masking import mask
+from dd_lightning.settings.nested import value_at
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.status import without_paths
 

@@ -13,26 +13,20 @@ import yaml
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.run_files import KEYS
 from dd_lightning.experiment.running.configs import make_folders
-from dd_lightning.experiment.settings.permissions import (
-    OPTIMIZER,
-    May,
-    keys_with,
-    permissions_of,
-)
+from dd_lightning.experiment.settings.permissions import OPTIMIZER, May, keys_with, permissions_of
 from dd_lightning.experiment.settings.site_settings import (
     LOOPBACK,
     RUN_DATASET,
     Share,
     Site,
-    merged,
     read_site,
     shares_of,
     sites_of,
 )
-from dd_lightning.experiment.settings.syncer_settings import value_at
 from dd_lightning.experiment.settings.tree import Experiment, check_site, is_streamed
 from dd_lightning.experiment.training.steering import has_one_rate
 from dd_lightning.files import write_atomically
+from dd_lightning.settings.nested import merged, value_at
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import checksum_line, read_checked
 from dd_lightning.stored.site_file import FORMAT, KNOWN_FORMATS, migrate_site_file

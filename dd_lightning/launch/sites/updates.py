@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from dd_lightning.errors import OutageError, SettingError
-from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS, value_at
+from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
 from dd_lightning.experiment.settings.tree import Experiment
 from dd_lightning.launch.sites.changes import ARGUMENTS, current_settings, trains_alike
 from dd_lightning.launch.sites.local_site import LocalSite
@@ -19,6 +19,7 @@ from dd_lightning.launch.sites.site_file import (
 )
 from dd_lightning.launch.sites.uplink import Uplink
 from dd_lightning.settings.masking import mask
+from dd_lightning.settings.nested import value_at
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.transport.keys import load_dial_keys
 

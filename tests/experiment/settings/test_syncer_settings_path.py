@@ -11,12 +11,13 @@ from dd_lightning.errors import SettingError
 from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.settings.command_line import check_command_line, with_open_keys
 from dd_lightning.experiment.settings.site_settings import with_sites
-from dd_lightning.experiment.settings.syncer_settings import ALIASES, OPEN, REFUSED, value_at
+from dd_lightning.experiment.settings.syncer_settings import ALIASES, OPEN, REFUSED
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.launch.commands.run import to_overrides
 from dd_lightning.launch.resuming.extension import changes_in, store_changes, without_effect
 from dd_lightning.launch.sweep import read_run
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.settings.nested import value_at
 from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.syncer.resuming import continued
 from dd_lightning.syncer.settings import load_config

@@ -24,8 +24,8 @@ from tuning import LOW_DECAY, METHODS, OUTER_MOMENTUM, OUTER_RATE, RATE, search
 
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.lab.report.stored_rows import benchmark_file
-from dd_lightning.lab.report.stored_settings import flatten
 from dd_lightning.protocol.defaults.automatic import decide
+from dd_lightning.settings.nested import flatten
 from dd_lightning.settings.yaml_files import read_yaml
 from tests.pages import ROOT
 

@@ -7,7 +7,8 @@ import json
 import pytest
 import yaml
 
-from dd_lightning.lab.report.measures import StudyPlan, check_objective
+from dd_lightning.experiment.settings.study import StudyPlan
+from dd_lightning.lab.report.measures import check_objective
 from dd_lightning.lab.report.study import runs_csv
 from dd_lightning.lab.report.study_speed_up import seconds_for
 from tests.lab.report.test_fair_studies import add_run, read

@@ -11,7 +11,6 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.command_line import with_open_keys
 from dd_lightning.experiment.settings.site_settings import parse_entry, sites_of
-from dd_lightning.experiment.settings.syncer_settings import value_at
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.optimizer_settings import OptimizerSettings
 from dd_lightning.experiment.training.steering import OPTIMIZER, STEERABLE
@@ -28,6 +27,7 @@ from dd_lightning.launch.sites.home import HomeHost
 from dd_lightning.launch.sites.site_file import site_path, write_site_file
 from dd_lightning.launch.sweep import read_run
 from dd_lightning.records.site_reports import SiteReports
+from dd_lightning.settings.nested import value_at
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.resuming import continued
 from dd_lightning.syncer.settings import load_config
