@@ -26,21 +26,21 @@ Bound = Callable[[int, int], int]  # of (learners, fragments)
 BOUNDS: dict[str, Bound] = {
     # the run
     "core.run.members": lambda m, p: m,
-    "core.run.generations": lambda m, p: m,
+    "core.run.arrivals.generations": lambda m, p: m,
     "core.run.learner_tables": lambda m, p: 32,  # all are registered at the start
     "core.run.learner_tables[]": lambda m, p: m,
     "core.run.plugins": lambda m, p: 32,
-    "core.run.slots": lambda m, p: m,
-    "core.run.past": lambda m, p: m,
-    "core.run.lost_at": lambda m, p: m,
-    "core.run.finished_learners": lambda m, p: m,
-    "core.run.sessions": lambda m, p: 4 * m,  # who was replaced stays connected until it hears it
-    "core.run.accounts": lambda m, p: m + 3 * m * p,  # the last life's, and what rounds still hold
-    "core.run.warned": lambda m, p: 4 * m + 8,
+    "core.run.arrivals.slots": lambda m, p: m,
+    "core.run.tokens.past": lambda m, p: m,
+    "core.run.exits.lost_at": lambda m, p: m,
+    "core.run.exits.finished": lambda m, p: m,
+    "core.run.arrivals.sessions": lambda m, p: 4 * m,  # who was replaced stays until it hears it
+    "core.run.tokens.accounts": lambda m, p: m + 3 * m * p,  # the last life's, and the rounds'
+    "core.run.notices.warned": lambda m, p: 4 * m + 8,
     "core.run.versions": lambda m, p: p,
-    "core.run.early": lambda m, p: 4 * p,
-    "core.run.early[]": lambda m, p: m,
-    "core.run.final_inbox[]": lambda m, p: m,
+    "core.run.book.early": lambda m, p: 4 * p,
+    "core.run.book.early[]": lambda m, p: m,
+    "core.run.book.final_inbox[]": lambda m, p: m,
     "core.run.actions": lambda m, p: 0,  # carried out
     "core.run.book.open": lambda m, p: p,
     "core.run.book.merging": lambda m, p: p,

@@ -625,6 +625,7 @@ class CutRestore(SyncerPlugin):
         self._rounds.offers.holds(member, map(self._moved, join.versions))
         member.clock_base = row["clock_base"]
         member.counts_at_once = True
+        member.reload_ordered = 0  # its part may wait for a reload, which it then asks for
         member.welcome["cut"] = join.cut
         holding.restore(member, row)
         member.account.saw(join.odometer)

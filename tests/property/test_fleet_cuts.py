@@ -12,7 +12,9 @@ from collections import Counter
 
 import pytest
 
+from dd_lightning.protocol.safeguards.guard import NON_FINITE
 from tests.fleet import Fleet
+from tests.fleet_learner import Spec
 from tests.fleet_plans import LEARNER_FAULTS, draw_plan
 
 pytestmark = pytest.mark.property
@@ -116,3 +118,28 @@ def test_whoever_does_not_come_back_is_struck_and_closes_as_dead() -> None:
         ]
         assert account.ended == "dead"
     assert restored >= 3
+
+
+def merged_after_a_cut(refused_before_s: float | None) -> int:
+    """Return the tokens of learner 0 in a run that is cut and restored."""
+    fleet = Fleet([Spec(transfer=0.5)] * 2, 0, algorithm={"fragments": 2, "sync_every": 4})
+
+    def refuse(now: float) -> None:
+        sent = [state.last_sent for state in fleet.current["0"].core.fragments if state.last_sent]
+        if not sent:
+            return fleet.at(now + 0.1, refuse)
+        if refused_before_s is not None:
+            fleet.core.intake.refuse(fleet.core.run.members["0"], sent[0].header, NON_FINITE, now)
+        return cut_at(fleet, now + (refused_before_s or 0.0), Counter())
+
+    fleet.at(20.0, refuse)
+    restore_after(fleet, 0.0)
+    fleet.run(LONGEST_S)
+    assert fleet.cuts.restores == 1
+    return min(row["merged"] for row in fleet.finish()["0"])
+
+
+@pytest.mark.parametrize("before_s", [0.0, 0.3, 1.0, 2.0, 4.0])
+def test_a_learner_that_is_refused_shortly_before_a_cut_is_merged_again(before_s) -> None:
+    """The cut finds the order to reload on its way, the learner waiting, or the reload done."""
+    assert merged_after_a_cut(before_s) >= 0.8 * merged_after_a_cut(None)
