@@ -120,8 +120,8 @@ def test_whoever_does_not_come_back_is_struck_and_closes_as_dead() -> None:
     assert restored >= 3
 
 
-def merged_after_a_cut(refused_before_s: float | None) -> int:
-    """Return the tokens of learner 0 in a run that is cut and restored."""
+def merges_around_a_cut(refused_before_s: float | None) -> int:
+    """Count the merges that have work of learner 0, in a run that is cut and restored."""
     fleet = Fleet([Spec(transfer=0.5)] * 2, 0, algorithm={"fragments": 2, "sync_every": 4})
 
     def refuse(now: float) -> None:
@@ -135,11 +135,11 @@ def merged_after_a_cut(refused_before_s: float | None) -> int:
     fleet.at(20.0, refuse)
     restore_after(fleet, 0.0)
     fleet.run(LONGEST_S)
-    assert fleet.cuts.restores == 1
-    return min(row["merged"] for row in fleet.finish()["0"])
+    assert fleet.cuts.restores == 1 and fleet.done is not None
+    return sum("0" in merge["contributors"] for merge in fleet.events("merge"))
 
 
 @pytest.mark.parametrize("before_s", [0.0, 0.3, 1.0, 2.0, 4.0])
 def test_a_learner_that_is_refused_shortly_before_a_cut_is_merged_again(before_s) -> None:
     """The cut finds the order to reload on its way, the learner waiting, or the reload done."""
-    assert merged_after_a_cut(before_s) >= 0.8 * merged_after_a_cut(None)
+    assert merges_around_a_cut(before_s) >= 0.8 * merges_around_a_cut(None)
