@@ -122,7 +122,8 @@ def test_whoever_does_not_come_back_is_struck_and_closes_as_dead() -> None:
 
 def merges_around_a_cut(refused_before_s: float | None) -> int:
     """Count the merges that have work of learner 0, in a run that is cut and restored."""
-    fleet = Fleet([Spec(transfer=0.5)] * 2, 0, algorithm={"fragments": 2, "sync_every": 4})
+    algorithm = {"fragments": 2, "sync_every": 4, "quorum": 2, "on_lost_quorum": "wait"}
+    fleet = Fleet([Spec(transfer=0.5)] * 2, 0, algorithm=algorithm)
 
     def refuse(now: float) -> None:
         sent = [state.last_sent for state in fleet.current["0"].core.fragments if state.last_sent]
