@@ -45,10 +45,7 @@ class SettingError(ValueError):
 
 
 class OutageError(ValueError):
-    """A server, port or lock cannot be had now, and may be later: one line, and exit code 1.
-
-    It is a ValueError because programs written against 0.2.0 catch that.
-    """
+    """A server, port or lock cannot be had now, and may be later: one line, and exit code 1."""
 
 
 class StorageError(OSError):

@@ -19,7 +19,6 @@ import itertools
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Protocol, runtime_checkable
 
 import torch
 from torch import Tensor, nn
@@ -190,15 +189,6 @@ def join_rows(tensors: Mapping[str, Tensor], names: Iterable[str]) -> dict[str, 
 
 
 # --------------------------------------------------------------------- the division
-
-
-@runtime_checkable
-class Fragmenter(Protocol):
-    """A strategy; the `_target_` of `algorithm.fragmentation` is a class of such objects."""
-
-    def __call__(self, sizes: dict[str, int], fragments: int) -> list[list[str]]:
-        """Partition the names of `sizes` into at most `fragments` non-empty lists."""
-        ...
 
 
 def balanced_fragments(sizes: Mapping[str, int], fragments: int) -> list[list[str]]:

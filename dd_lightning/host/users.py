@@ -24,7 +24,7 @@ def make_own_folder(folder: Path) -> None:
 
 
 def close_to_others(path: Path) -> None:
-    """Close a run's file or folder, which an earlier release has left open. Never give a user's."""
+    """Close a run's file or folder to other users. Never give it one that the user has made."""
     with contextlib.suppress(OSError):  # it is not there yet, or its file system has no modes
         path.chmod(stat.S_IMODE(path.stat().st_mode) & ~OTHERS)
 

@@ -131,10 +131,6 @@ class ModelValues:
         memory = self._accelerator and self._accelerator.memory
         return float(math.ceil(memory / 2**30)) if memory else None
 
-    def share_device(self, other: ModelValues) -> None:
-        """Copy within the bounds on memory of `other`, which has the same module."""
-        self._accelerator, self.staging = other._accelerator, other.staging
-
     def _parameters(self, kinds: Mapping[str, str]) -> list[TensorInfo]:
         infos = []
         for name, entry in self.entries.by_name.items():

@@ -50,11 +50,10 @@ _KEYS = [struct.pack("=Q", len(f"/{PREFIX}{key}")) + f"/{PREFIX}{key}".encode() 
 _WAIT_FOR_KEYS = struct.pack("=BQ", WAIT, len(KEYS)) + b"".join(_KEYS)
 # Any store echoes the four bytes of a ping. Ours are a mark and our protocol, for the syncer's log.
 _MARK, _SAID = b"dd", struct.Struct("<2sH")
-LAST_OF_FIRST_RELEASE = 10  # the protocols of 0.1.0, whose clients do not say theirs
 _GET_KEYS = b"".join(bytes([GET]) + key for key in _KEYS)
 _PEER = f"/{PREFIX}peer".encode()  # the asker's address; only a store that relays has it
 _GET_PEER = struct.pack("=BQ", GET, len(_PEER)) + _PEER
-# One of several syncers writes its number after the run's id, where older clients pass it over.
+# One of several syncers writes its number after the run's id.
 # Only then is it asked for the others' addresses.
 _SHARD = re.compile(r".* shard=(\d{1,4})/(\d{1,4})")
 _OTHERS = f"/{PREFIX}other_shards".encode()
@@ -78,11 +77,10 @@ MAX_VALUE_CHARS = 256
 def _release(protocol: int | None) -> str:
     """For messages. None: of a client that has not said it."""
     if protocol is None:
-        return "an earlier protocol (dd-lightning 0.1.0)"
+        return "an unknown protocol"
     if protocol == PROTOCOL_VERSION:
         return f"protocol {protocol} (dd-lightning {__version__})"
-    release = "dd-lightning 0.1.0" if protocol <= LAST_OF_FIRST_RELEASE else "another release"
-    return f"protocol {protocol} ({release})"
+    return f"protocol {protocol} (another release)"
 
 
 def rendezvous_values(

@@ -178,7 +178,7 @@ class ImageFormats:
         return self._in_classes(choose(files, self._kind, self, setting, account), setting, account)
 
     def select_by_suffix(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
-        """Select files as 0.2.0 did, or with `select` if that finds none."""
+        """Select files by their suffixes, or with `select` if that finds none."""
         notes = Account()
         if not (selected := images_by_suffix(files, self._kind, self, notes)):
             return self.select(files, setting, account)

@@ -22,8 +22,8 @@ from .progress import ProgressLog
 from .records import Formats, Inspector, read_all
 from .web import shown
 
-# Ends the name of a prepared folder where an earlier version made other files of the same source.
-# Clean input gives the same samples as then, so a position in a checkpoint holds without it.
+# Ends the name of a prepared folder to tell apart the revisions of the readers. Clean input gives
+# the same samples under each, so a position in a checkpoint holds without it.
 REVISION = "-r3"
 MAX_BYTES = 2e9  # of the files: all is hashed and read, and what is used is held in memory
 LIMIT = "DD_MAX_PREPARED_BYTES"  # in the environment, instead of it

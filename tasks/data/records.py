@@ -154,7 +154,7 @@ class Formats(Protocol):
         ...
 
     def select_by_suffix(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
-        """Select files as version 0.2.0 did, which its checkpoints and prepared shards rely on."""
+        """Select files by their suffixes, for `order=sequential` and for prepared shards."""
         ...
 
     def __call__(self, file: File) -> AbstractContextManager[Chunks]:

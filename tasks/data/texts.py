@@ -89,7 +89,7 @@ class TextFormats:
         return choose(files, TEXT, self, setting, account)
 
     def select_by_suffix(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
-        """Select files as 0.2.0 did, or with `select` if that finds none."""
+        """Select files by their suffixes, or with `select` if that finds none."""
         notes = Account()
         if selected := text_by_suffix(files, self.field, setting, notes):
             account.add(notes)

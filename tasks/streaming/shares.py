@@ -72,7 +72,7 @@ class Source:
 
     @classmethod
     def sequential(cls, name: str, files: Sequence[File], weight: float) -> Source:
-        """Make a source of these files, in the order that 0.2.0 used."""
+        """Make a source of these files, in the order of `order=sequential`."""
         return cls(name, _shuffled(with_sizes(files)), weight)
 
     @classmethod

@@ -11,8 +11,7 @@ from dd_lightning.algorithm import muon
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.process import machine
 from dd_lightning.learner.process.machine import gpu_memory_of
-from dd_lightning.learner.transfers import MOST_BRIEF, MOST_LEAVING, MOST_STAGED, Accelerator
-from dd_lightning.learner.values import ModelValues
+from dd_lightning.learner.transfers import MOST_BRIEF, MOST_LEAVING, Accelerator
 from dd_lightning.protocol.defaults.automatic import MOST_LOAD
 from tests.gpu.devices import events_are_prompt, no_waits, on_gpu
 from tests.gpu.learners import Net, fit, syncer
@@ -99,16 +98,6 @@ def test_device_and_pinned_memory_are_within_the_estimate(gpus, fragments, apply
     most_device, most_pinned = gpu_memory_of(parameters, fragments, apply, 8e9)
     print(f"{device / most_device:.2f} and {pinned / most_pinned:.2f} of the estimate")
     assert device <= most_device + SMALL_BYTES and pinned <= most_pinned + SMALL_BYTES
-
-
-@on_gpu
-def test_several_syncers_share_the_bound_on_staged_fragments():
-    module = net()
-    first, other = placed(module), ModelValues(module)
-    other.share_device(first)
-    other.place([[info.name for info in other.infos]])
-    staged = [one.staging.add(filled(module, 1)) for one in (first, other) * MOST_STAGED]
-    assert sum(one.is_near for one in staged) == MOST_STAGED
 
 
 @on_gpu

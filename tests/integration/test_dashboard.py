@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dd_lightning.lab.report.aim_view import aim_overview, shown_of
+from dd_lightning.lab.report.aim_view import aim_pages, shown_of
 from dd_lightning.records.loggers import check_loggers, close_logs, follow_tape
 from dd_lightning.transport.addresses import free_pair
 from tests.fleet_tapes import fleet_tape
@@ -23,6 +23,10 @@ from tests.records.test_running_summary import append
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 SCRIPT = Path(__file__).parents[2] / "scripts" / "dashboard.py"
+
+
+def first_page(*arguments):
+    return next(iter(aim_pages(*arguments).values()))
 
 
 def test_without_a_repository_it_says_how_to_get_one(tmp_path: Path) -> None:
@@ -65,11 +69,11 @@ def test_it_serves_the_runs_and_ctrl_c_leaves_no_process_behind(tmp_path: Path) 
         assert select["query"] == f'run.hash in ["{log.key}"]'
         pinned = [one["name"] for one in get("projects/pinned-sequences")["sequences"]]
         assert pinned[-5:] == ["train_loss", "train_loss", "goodput", *["tokens_per_s"] * 2]
-        assert aim_overview(server) == said[1].strip() and len(get("dashboards")) == 3
+        assert first_page(server) == said[1].strip() and len(get("dashboards")) == 3
         for line, axis in zip(said[2:], ("run_seconds", "bytes_sent"), strict=True):
             chart = get(f"apps/{line.strip().rpartition('/')[2]}")["state"]["chart"]
             assert chart["alignmentConfig"] == {"type": "custom", "metric": axis}
-        both = aim_overview(server, shown_of(tmp_path)).rpartition("/")[2]
+        both = first_page(server, shown_of(tmp_path)).rpartition("/")[2]
         assert get(f"apps/{both}")["state"]["chart"]["aggregationConfig"]["isApplied"]
         family = psutil.Process(dashboard.pid).children(recursive=True)
         assert len(family) >= 2  # aim up, and its server

@@ -167,11 +167,11 @@ def test_both_ends_name_a_version_that_does_not_fit(close, monkeypatch, caplog):
     old = close(
         StoreServer("tcp://127.0.0.1:0", rendezvous_values("run", 1) | {"dd/protocol": "1"})
     )
-    with pytest.raises(ProtocolMismatch, match=rf"1 \(dd-lightning 0.1.0\).* {PROTOCOL_VERSION} "):
+    with pytest.raises(ProtocolMismatch, match=rf"1 \(another release\).* {PROTOCOL_VERSION} "):
         lookup(old.address, BOUND_S)
-    for _ in range(2):  # as a learner of 0.1.0 asks
+    for _ in range(2):  # it does not say its protocol
         with socket.create_connection(("127.0.0.1", parse_address(store.address).port)) as asks:
             asks.sendall(rendezvous._GET_KEYS)
             assert asks.recv(1)
     (told,) = caplog.messages
-    assert "at 127.0.0.1 cannot join: it speaks an earlier protocol (dd-lightning 0.1.0)" in told
+    assert "at 127.0.0.1 cannot join: it speaks an unknown protocol" in told

@@ -164,14 +164,6 @@ def _keys_for(name: str, values: Sequence[str], configs: Sequence[Mapping[str, A
     return keys
 
 
-def aim_overview(server: str, shown: Shown | None = None) -> str:
-    """Set up Aim's charts of some runs, or else of the newest run, and return their URL.
-
-    See `aim_pages`, of which this is the first.
-    """
-    return next(iter(aim_pages(server, shown).values()))
-
-
 def aim_pages(server: str, shown: Shown | None = None) -> dict[str, str]:
     """Set up a page of charts for each of `AXES`, and return their URLs, the one to open first.
 

@@ -178,10 +178,6 @@ class Study:
             found.setdefault(self.name_of(group, others), []).append(group)
         return found
 
-    def line_of(self, group: Group) -> str:
-        """The line of a figure that the group is on, by the values of all settings but `x`."""
-        return self.name_of(group, [self.x])
-
     def name_of(self, group: Group, without: Sequence[str | None] = ()) -> str:
         """The group by its settings, as `lan, sync_every=8`."""
         words = []

@@ -7,22 +7,19 @@ a job that runs under plain DDP would fail here. GLOO_SOCKET_IFNAME, where it is
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import json
 import os
 import socket
-import sys
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
-from pathlib import Path
 from typing import cast
 
+import psutil
 import torch.distributed as dist
 
 from dd_lightning.transport.addresses import is_loopback
 
 VARIABLE = "GLOO_SOCKET_IFNAME"
-SIOCGIFADDR = 0x8915  # Linux: the IPv4 address of an interface
 Route = tuple[str, str]  # a rank's own address on the way to MASTER_ADDR, and that address
 
 
@@ -84,20 +81,10 @@ def own_address(routes: Sequence[Route | None], rank: int) -> str:
 
 def interface_of(address: str) -> str:
     """Return the name of the interface that has this address; "" if unknown."""
-    if not address or sys.platform != "linux":
-        return ""
-    import fcntl
-
-    packed = ipaddress.ip_address(address).packed
-    if ":" in address:
-        rows = [line.split() for line in Path("/proc/net/if_inet6").read_text().splitlines()]
-        return next((row[-1] for row in rows if row[0] == packed.hex()), "")
-    with socket.socket() as any_socket:
-        for _, name in socket.if_nameindex():
-            with contextlib.suppress(OSError):  # it has no IPv4 address
-                answer = fcntl.ioctl(any_socket, SIOCGIFADDR, name.encode().ljust(40, b"\0"))
-                if answer[20:24] == packed:  # `sin_addr` in the kernel's `struct ifreq`
-                    return name
+    for name, addresses in psutil.net_if_addrs().items():
+        # A link-local IPv6 address is listed with "%" and its interface.
+        if address and any(own.address.partition("%")[0] == address for own in addresses):
+            return name
     return ""
 
 

@@ -1,5 +1,7 @@
-"""The choice of files up to 0.2.0, by a precedence of suffixes. It is frozen: positions in that
-release's checkpoints, and the shards that the small tasks have prepared, depend on its result."""
+"""The choice of files under `order=sequential` and in the small tasks, by a precedence of suffixes.
+
+Positions in checkpoints and prepared shards depend on its result, so it must not change.
+"""
 
 from __future__ import annotations
 

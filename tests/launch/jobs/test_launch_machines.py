@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -76,12 +77,12 @@ def test_a_sweep_locks_as_nfs_demands(tmp_path, monkeypatch):
         assert {mode & os.O_ACCMODE for mode in modes} == {os.O_WRONLY, os.O_RDWR}
 
 
-def test_a_network_disk_is_known_by_its_innermost_mount(tmp_path):
-    mounts = tmp_path / "mounts"
-    lines = ["/dev/a / ext4", r"b:/ /my\040home nfs4", r"/dev/c /my\040home/own xfs"]
-    mounts.write_text("".join(f"{line} rw 0 0\n" for line in lines))
+def test_a_network_disk_is_known_by_its_innermost_mount(tmp_path, monkeypatch):
+    types = {"/": "ext4", "/my home": "nfs4", "/my home/own": "xfs"}
+    mounts = [SimpleNamespace(mountpoint=point, fstype=kind) for point, kind in types.items()]
+    monkeypatch.setattr("psutil.disk_partitions", lambda all: mounts)
     folders = ("/srv", "/my home/me", "/my home/own/me", "/my homes")
-    found = [is_on_network_disk(tmp_path / one, mounts) for one in folders]
+    found = [is_on_network_disk(tmp_path / one) for one in folders]
     assert found == [False, True, False, False]
 
 

@@ -140,8 +140,8 @@ def test_every_state_of_a_site_before_and_after_a_resume(tmp_path, capsys):
                 del states["cut2"]
                 run.check(states, 0)
         with socket.create_connection(("127.0.0.1", parse_address(run.syncer.address).port)) as old:
-            old.sendall(rendezvous._GET_KEYS)  # as a learner of 0.1.0 asks
-            until(lambda: "an earlier protocol" in str(status_of(run.folder)["refused"]))
+            old.sendall(rendezvous._GET_KEYS)  # it does not say its protocol
+            until(lambda: "an unknown protocol" in str(status_of(run.folder)["refused"]))
 
 
 def test_a_run_from_before_sizes_were_saved_takes_them_from_its_event_log(tmp_path):
