@@ -12,10 +12,10 @@ import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from dd_lightning.errors import SettingError
+from dd_lightning.settings.yaml_files import read_text
 from dd_lightning.tasks.data.conversations import REASONING
 
 from . import hub
@@ -81,7 +81,7 @@ def chat_template_of(tokenizer: Any, file: str | None) -> str:
         from jinja2 import TemplateError
 
         with hub.loading("chat_template", file, "null, or a Jinja file that prints the messages"):
-            template = Path(hub.located(file)).read_text(encoding="utf-8-sig")
+            template = read_text(hub.located(file), kind="Jinja").replace("\r\n", "\n")
             try:
                 ConversationEncoder(tokenizer, template).stop_token()
             except TemplateError as error:

@@ -252,3 +252,13 @@ def test_flags_without_effect_are_said(flags, said, capsys, tmp_path):
     assert main([*SMALL, *(str(log) if flag == "LOG" else flag for flag in flags)]) == 0
     error = capsys.readouterr().err
     assert error.startswith(said) and error.count("\n") == bool(said)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_trace_as_a_spreadsheet_saves_it(tmp_path, encoding):
+    log = tmp_path / "failures.csv"
+    log.write_bytes("Time, Component ,seconds_down\r\n1.5, Zürich ,2\r\n,,\r\n".encode(encoding))
+    assert FailureTrace.read(log).rows == ((1.5, "Zürich", 2.0),)
+    log.write_text("time,seconds_down,component\n1,5,2,a\n")
+    with pytest.raises(ValueError, match="line 2 has more cells"):
+        FailureTrace.read(log)

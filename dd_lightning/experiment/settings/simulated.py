@@ -15,6 +15,7 @@ from msgspec import Meta, Struct
 
 from dd_lightning.errors import SettingError
 from dd_lightning.settings.reading import read_struct
+from dd_lightning.settings.yaml_files import read_text
 
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]  # the bound refuses infinity
 Positive = Annotated[float, Meta(gt=0, le=1e9)]
@@ -138,8 +139,9 @@ def _read_file(file: Path) -> tuple[float, ...]:
             f"simulate.trace is {str(file)!r}; allowed: a file of seconds, one a line, or the "
             "folder of a run with launcher.step_log=true."
         )
+    text = read_text(file, 2**26, "seconds")
     try:
-        found = tuple(float(line) for line in file.read_text().split())
+        found = tuple(float(line) for line in text.splitlines() if line.strip())
     except ValueError as error:
         raise SettingError(
             f"simulate.trace {file.name}: {error}; give seconds, one a line."

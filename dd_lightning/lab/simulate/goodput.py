@@ -18,6 +18,7 @@ from pathlib import Path
 import numpy as np
 
 from dd_lightning.errors import SettingError
+from dd_lightning.settings.yaml_files import read_text
 
 YEAR_S = 365.25 * 86400
 DAY_S = 86400.0
@@ -25,6 +26,7 @@ INFINITY = float("inf")
 QUANTILES = 100_000  # of a numerical mean
 DRAWN = 4096  # random numbers drawn at once
 MOST_EVENTS = 1e8  # failures, or rounds of all learners: hours of simulation
+MAX_TRACE_BYTES = 2**28
 COLUMNS = ("time", "component", "seconds_down")  # of a failure log
 WAITS = ("never", "overlap")
 LEAST_SHARE = 0.01  # of its mean: no round's work is shorter
@@ -175,28 +177,34 @@ class FailureTrace:
         path = Path(path)
         if not path.is_file():
             raise SettingError(f"--trace is {str(path)!r}; allowed: an existing CSV file.")
-        try:
-            reader = csv.DictReader(io.StringIO(path.read_text(), newline=""))
-        except UnicodeDecodeError as error:
-            raise SettingError(f"--trace {path.name} is not a text file: {error}.") from None
-        missing = [name for name in COLUMNS if name not in (reader.fieldnames or [])]
+        text = read_text(path, MAX_TRACE_BYTES, "CSV")
+        reader = csv.DictReader(io.StringIO(text, newline=""), skipinitialspace=True)
+        reader.fieldnames = [name.strip().lower() for name in reader.fieldnames or ()]
+        missing = [name for name in COLUMNS if name not in reader.fieldnames]
         if missing:
             raise SettingError(
-                f"--trace {path.name} lacks the columns {', '.join(missing)}; it needs a "
-                f"header {','.join(COLUMNS)} (seconds, a name, seconds)."
+                f"--trace {path.name} lacks the columns {', '.join(missing)}; its first line "
+                f"must be {','.join(COLUMNS)} (seconds, a name, seconds), with commas."
             )
         rows = []
-        for number, row in enumerate(reader, start=2):
+        for row in reader:
+            if not any(row.values()):
+                continue
             try:
                 time, down = float(row["time"]), float(row["seconds_down"])
             except (TypeError, ValueError):
                 time = down = INFINITY
+            if None in row:  # a decimal comma would shift the cells
+                raise SettingError(
+                    f"--trace {path.name}, line {reader.line_num} has more cells than the header; "
+                    "write numbers as 1234.5."
+                )
             if not (0 <= time < INFINITY and 0 <= down < INFINITY):
                 raise SettingError(
-                    f"--trace {path.name}, line {number}: time {row['time']}, seconds_down "
-                    f"{row['seconds_down']}; allowed: finite seconds, 0 or more."
+                    f"--trace {path.name}, line {reader.line_num}: time {row['time']!r}, "
+                    f"seconds_down {row['seconds_down']!r}; allowed: finite seconds, 0 or more."
                 )
-            rows.append((time, str(row["component"]), down))
+            rows.append((time, str(row["component"]).strip(), down))
         if not rows:
             raise SettingError(f"--trace {path.name} has no rows; give at least one failure.")
         rows.sort(key=lambda row: row[0])
