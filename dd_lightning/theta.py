@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
-import zipfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,19 +17,18 @@ import torch
 from torch import Tensor, nn
 
 from dd_lightning.algorithm.fragments import canonical_name, join_rows, split_name
-from dd_lightning.checksums import DamagedFile, is_sound
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.layout import Layout, interleaved
 from dd_lightning.protocol.messages import Extra
+from dd_lightning.stored.checkpoint import (
+    PARTS,
+    STATE_KEY,
+    WholeCheckpoint,
+    load_checked,
+    part_files,
+)
 from dd_lightning.transport.extra import as_real
 
-STATE_KEY = "decoupled_diloco_syncer"  # in a checkpoint: what a restart needs
-# Of that state. 1 had no number, no output heads and no tensors outside the layout; 2 no progress.
-# From 9 on, the first of several syncers has the whole run's state, and names the others' parts.
-# From 10 on, the record of a module's extra state can hold its values.
-FORMAT = 10
-PARTS = "parts"  # in the first syncer's `syncer/`: the further syncers' parts of its checkpoints
-PART_NAME = r"\d+-\d+-[0-9a-f]+\.\d+\.ckpt"
 PARAMETERS = ("parameter", "embedding", "head")  # kinds of `TensorInfo`
 
 
@@ -53,13 +50,8 @@ class SyncerCheckpoint:
         return msgspec.convert(self.state["layout"], Layout)
 
     @property
-    def shard(self) -> str:
-        """Which part of the model it has: "1/3", or "0/1" for all."""
-        return self.state.get("config", {}).get("shard") or "0/1"  # absent in older ones
-
-    @property
     def extra(self) -> dict[str, Extra]:
-        """The records of tensors outside the layout, by name; none before protocol 11."""
+        """The records of tensors outside the layout, by name."""
         return {one.name: one for records in restored_extra(self.state) for one in records}
 
     @property
@@ -80,8 +72,6 @@ def stored_extra(extra: Sequence[Sequence[Extra]]) -> Tensor:
 
 def restored_extra(state: Mapping[str, Any]) -> list[list[Extra]]:
     """What `stored_extra` was given, from the syncer's state in a checkpoint."""
-    if "extra" not in state:
-        return []
     return msgspec.msgpack.decode(state["extra"].numpy().tobytes(), type=list[list[Extra]])
 
 
@@ -92,25 +82,10 @@ def read_checkpoint(path: str | os.PathLike[str]) -> SyncerCheckpoint:
         ValueError: the file is damaged, or is not a syncer's checkpoint.
     """
     path = Path(path)
-    loaded: dict[str, Any] = {}
-    if is_sound(path):
-        loaded = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
-    elif path.is_file() and (path.suffix == ".ckpt" or zipfile.is_zipfile(path)):
-        raise DamagedFile(path, "Put back a copy of it, or take another checkpoint of the run.")
-    if STATE_KEY not in loaded:
-        raise SettingError(
-            f"checkpoint is {str(path)!r}; allowed: a file that a syncer wrote "
-            "(RUN/syncer/step-<epoch>-<merges>.ckpt)."
-        )
-    if (found := loaded[STATE_KEY].get("format", 1)) > FORMAT:
-        raise SettingError(
-            f"{path} has checkpoint format {found}; this version reads up to {FORMAT}. Open it "
-            "with the version of dd_lightning that wrote it."
-        )
+    loaded = load_checked(path)
     # cloned, so that nothing reads through the map once the file is removed
     values = {name: tensor.clone() for name, tensor in loaded["state_dict"].items()}
-    if "extra" in loaded[STATE_KEY]:
-        loaded[STATE_KEY]["extra"] = loaded[STATE_KEY]["extra"].clone()
+    loaded[STATE_KEY]["extra"] = loaded[STATE_KEY]["extra"].clone()
     kinds = {info["name"]: info["kind"] for info in loaded[STATE_KEY]["layout"]["tensors"]}
     return SyncerCheckpoint(
         path,
@@ -120,51 +95,48 @@ def read_checkpoint(path: str | os.PathLike[str]) -> SyncerCheckpoint:
     )
 
 
-def part_files(checkpoint: Path, names: Iterable[str]) -> list[Path]:
-    """Return the paths of the parts that a checkpoint names. Raises ValueError for a wrong name.
-
-    The checkpoint may be in `syncer/` itself, or in a folder below it such as `cuts/`.
-    """
-    is_below = not (checkpoint.parent / PARTS).is_dir() and checkpoint.parent.name != "syncer"
-    folder = checkpoint.absolute().parents[1 if is_below else 0] / PARTS
-    names = list(names)
-    if not all(re.fullmatch(PART_NAME, name) for name in names):
-        raise SettingError(f"{checkpoint} is damaged: it names the parts {names}.")
-    return [folder / name for name in names]
-
-
 def put_together(parts: Sequence[SyncerCheckpoint]) -> SyncerCheckpoint:
     """Combine the checkpoints of syncers that share a model. A single one is returned as it is.
 
-    The first syncer's is enough where it names the others, as it does from release 0.9.0 on.
+    The first syncer's is enough where it names the others.
 
     Raises:
         ValueError: a part is missing, or of another run.
     """
     first = parts[0]
-    if files := part_files(first.path, first.state.get("core", {}).get("parts", ())):
-        if missing := [file for file in files if not file.is_file()]:
-            raise SettingError(
-                f"{first.path} has a part of the model, and {missing[0]} is missing; allowed: all "
-                f"of it. Copy the first syncer's whole folder, with {PARTS}/ in it."
-            )
-        return _combined([first, *map(read_checkpoint, files)])
-    shards = [part.shard for part in parts]
+    if files := part_files(first.path, first.state["core"].get("parts", ())):
+        return _with_parts(first, files)
+    shards = [part.state["config"].get("shard") or "0/1" for part in parts]
     count = int(shards[0].partition("/")[2])
     if shards != [f"{index}/{count}" for index in range(count)]:
         raise SettingError(
-            f"{parts[0].path} has a part of the model ({shards[0]}); allowed: all of it. "
+            f"{first.path} has a part of the model ({shards[0]}); allowed: all of it. "
             "`dd-lightning export FOLDER` makes one model of the run's folder."
         )
-    if count == 1:
-        return parts[0]
-    runs = {part.state["core"].get("first_run") or part.state["run_id"] for part in parts}
-    if len(runs) > 1:
+    if len(runs := {part.state["run_id"] for part in parts}) > 1:
         raise SettingError(f"the syncers' checkpoints are of different runs: {sorted(runs)}.")
     return _combined(parts)
 
 
+def read_whole(whole: WholeCheckpoint) -> SyncerCheckpoint:
+    """Read the weights in all files of a checkpoint. Raises ValueError."""
+    first = read_checkpoint(whole.path)
+    first.state["core"] = whole.core
+    return _with_parts(first, whole.parts)
+
+
+def _with_parts(first: SyncerCheckpoint, files: Sequence[Path]) -> SyncerCheckpoint:
+    if missing := [file for file in files if not file.is_file()]:
+        raise SettingError(
+            f"{first.path} has a part of the model, and {missing[0]} is missing; allowed: all "
+            f"of it. Copy the first syncer's whole folder, with {PARTS}/ in it."
+        )
+    return _combined([first, *map(read_checkpoint, files)])
+
+
 def _combined(parts: Sequence[SyncerCheckpoint]) -> SyncerCheckpoint:
+    if len(parts) == 1:
+        return parts[0]
     parameters, buffers = {}, {}
     for part in parts:
         parameters |= part.parameters

@@ -13,7 +13,7 @@ import torch
 
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.records import read_tape
-from dd_lightning.syncer.checkpoints import read_manifest
+from dd_lightning.syncer.folder import read_manifest
 from dd_lightning.syncer.run import SyncerRun
 from dd_lightning.syncer.settings import SyncerSettings
 from dd_lightning.transport.learner_channel import OperatorChannel

@@ -6,7 +6,7 @@ import argparse
 import json
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -25,18 +25,22 @@ from dd_lightning.commands.export_sources import Source, find_source, read_task
 from dd_lightning.commands.export_state import GIVE_LEARNER, TrainedState
 from dd_lightning.errors import SettingError, some_names
 from dd_lightning.files import local_path
-from dd_lightning.protocol.saving.saved_steps import flaws, step_of
-from dd_lightning.syncer.best import best_files
-from dd_lightning.syncer.checkpoints import cut_file, read_manifest
+from dd_lightning.protocol.saving.saved_steps import flaws
+from dd_lightning.stored.several_syncers import load_whole
+from dd_lightning.syncer.best import best_file
 from dd_lightning.syncer.folder import list_checkpoints
-from dd_lightning.syncer.history import read_history
-from dd_lightning.syncer.parts import common_files, sound_checkpoint, syncer_folders
-from dd_lightning.syncer.shards.older_runs import disagreements, is_older
+from dd_lightning.syncer.parts import (
+    NEWEST,
+    Choice,
+    find_checkpoint,
+    syncer_folders,
+)
 from dd_lightning.theta import (
     SyncerCheckpoint,
     parameters_sha256,
     put_together,
     read_checkpoint,
+    read_whole,
 )
 
 TIED = (
@@ -50,58 +54,10 @@ _NEEDED = (
 )
 
 
-def find_checkpoints(
-    run: Path, cut: str | None = None, step: int | None = None, allow_mixed: bool = False
-) -> list[Path]:
-    """Return the newest checkpoint of a run or that cut, or the file itself.
-
-    Of several syncers before release 0.9.0 it has a file of each, and with `allow_mixed` these are
-    each one's newest. Raises ValueError where there is none.
-    """
-    if step is not None and (cut is not None or not run.is_dir()):
-        raise SettingError("--step needs the run's folder, and no --cut.")
-    if cut is not None and not run.is_dir():
-        raise SettingError(f"run is {str(run)!r}; allowed with --cut: the run's folder.")
-    if not run.is_dir():
-        return [run]
-    if not (run / "syncer").is_dir() and step is None and list_checkpoints(run):
-        return [sound_checkpoint(run)]  # it is the run's `syncer/` itself
-    if cut is None and not allow_mixed:
-        return common_files(run, step)
-    first, *others = syncer_folders(run)
-    found = [_own_checkpoint(first, cut, step)]
-    if is_older(found[0]):
-        found += [_own_checkpoint(folder, cut, step) for folder in others]
-    return found
-
-
-def _own_checkpoint(folder: Path, cut: str | None, step: int | None) -> Path:
-    if cut is not None:
-        read_manifest(folder, cut)  # it refuses what is not complete
-        return folder / cut_file(cut)
-    return sound_checkpoint(folder, step)
-
-
-def doubts(parts: Sequence[SyncerCheckpoint]) -> list[str]:
-    """Warnings, where the model looks ruined or its parts do not hold the same training."""
-    ruined = parts[0].state.get("core", {}).get("loss_watch", {}).get("ruined")
-    said = [f"{ruined}."] if ruined else []
-    found = {one for part in parts for one in flaws(part.state.get("core", {}))}
-    said += [f"the checkpoint is not of one step: {one}." for one in sorted(found)]
-    if len(parts) == 1:
-        return said
-    return said + disagreements([part.state["core"] for part in parts])
-
-
-def _passed_over(parts: Sequence[SyncerCheckpoint]) -> list[str]:
-    """Return a warning if a syncer before 0.9.0 has a newer checkpoint than the common one."""
-    newest = [read_history(part.path.parent)[0] for part in parts]
-    if [one.file for one in newest] == [part.path.name for part in parts]:
-        return []
-    return [
-        f"the model is of step {step_of(parts[0].state['core'])}, the newest that all syncers "
-        f"have saved; their own newest are of the steps {[one.step for one in newest]}."
-    ]
+def _doubts(core: Mapping[str, Any]) -> list[str]:
+    """Return warnings, where the model looks ruined or its fragments are not of one step."""
+    said = [f"{ruined}."] if (ruined := core["loss_watch"]["ruined"]) else []
+    return said + [f"the checkpoint is not of one step: {flaw}." for flaw in flaws(core)]
 
 
 def without_prefix(tensors: Mapping[str, Any], prefix: str, state: TrainedState) -> dict[str, Any]:
@@ -202,13 +158,25 @@ def _texts(settings: Any) -> Iterator[str]:
             yield from _texts(value)
 
 
-def _chosen_files(run: Path, arguments: argparse.Namespace) -> tuple[list[Path], list[str]]:
-    """Return the checkpoint's parts, and warnings about that choice."""
-    if not arguments.best:
-        return find_checkpoints(run, arguments.cut, arguments.step, arguments.allow_mixed), []
-    if arguments.cut is not None or arguments.step is not None or arguments.allow_mixed:
+def _read_chosen(run: Path, arguments: argparse.Namespace) -> tuple[SyncerCheckpoint, list[str]]:
+    """Return the weights of the chosen checkpoint, and warnings about that choice."""
+    choice = Choice(arguments.step, arguments.cut, allows_mixed=arguments.allow_mixed)
+    if arguments.best and choice != NEWEST:
         raise SettingError("--best chooses the checkpoint; give no --cut, --step or --allow-mixed.")
-    return best_files(run)
+    if choice.step is not None and (choice.cut is not None or not run.is_dir()):
+        raise SettingError("--step needs the run's folder, and no --cut.")
+    if choice.cut is not None and not run.is_dir():
+        raise SettingError(f"run is {str(run)!r}; allowed with --cut: the run's folder.")
+    said: list[str] = []
+    if arguments.best:
+        file, said = best_file(run)
+        whole = load_whole(file, names=[file.name])
+    elif run.is_dir():
+        is_syncers_own = not (run / "syncer").is_dir() and list_checkpoints(run)
+        whole = find_checkpoint(run if is_syncers_own else syncer_folders(run)[0], choice)
+    else:
+        return put_together([read_checkpoint(run)]), []
+    return read_whole(whole), said + whole.doubts
 
 
 def main(argv: list[str]) -> int:
@@ -220,15 +188,11 @@ def main(argv: list[str]) -> int:
         raise SettingError("--tied-once needs --format safetensors or state_dict.")
     run, config = local_path("run", arguments.run), _find_config(arguments)
     out = arguments.out and local_path("--out", arguments.out)
-    files, warnings = _chosen_files(run, arguments)
-    parts = [read_checkpoint(file) for file in files]
-    theta = put_together(parts)
+    theta, warnings = _read_chosen(run, arguments)
     state = TrainedState.of(theta)
     state.allows_partial = arguments.allow_partial
-    state.warnings += warnings + doubts(parts)
-    if len(parts) > 1 and arguments.cut is None and arguments.step is None and not arguments.best:
-        state.warnings += _passed_over(parts)
-    file, form, step = files[0], arguments.format, step_of(parts[0].state.get("core", {}))
+    state.warnings += warnings + _doubts(theta.state["core"])
+    file, form, step = theta.path, arguments.format, theta.state["core"]["progress"]
     if arguments.step not in (None, step):
         state.warnings.append(
             f"the model is of step {step}, the newest that is saved up to --step {arguments.step}."
@@ -237,13 +201,13 @@ def main(argv: list[str]) -> int:
         state.warnings.append(
             f"--out ends in {out.suffix}, but --format is {form!r}; give --format safetensors."
         )
-    is_in_history = len(files) == 1 and arguments.cut is None and not arguments.best
+    is_in_history = arguments.cut is None and not arguments.best
     beside = file.parent if is_in_history else run
     folder = file.absolute().parent.parent if is_in_history else run
     config = config or folder / "config.yaml"
     learner = arguments.learner and local_path("--learner", arguments.learner)
     bases = [(model.get("base") or model).get("source") for model in state.described.values()]
-    inputs = [*_texts([read_task(config), bases]), *files, *([learner] if learner else [])]
+    inputs = [*_texts([read_task(config), bases]), file, *([learner] if learner else [])]
     if out:
         check_place(out, folder, inputs)
     else:
@@ -255,7 +219,7 @@ def main(argv: list[str]) -> int:
     for sentence in state.warnings:
         print(f"warning: {sentence}", file=sys.stderr)
     written = {
-        "checkpoint": ", ".join(map(str, files)),
+        "checkpoint": str(file),
         "step": step,
         "out": str(out),
         "format": form,

@@ -42,7 +42,7 @@ def make_parser() -> OneLineParser:
     add(
         "--allow-mixed",
         action="store_true",
-        help="Of several syncers before 0.9.0, take each one's newest, even if their steps differ.",
+        help="Where several syncers have saved by themselves, take each one's newest part.",
     )
     add(
         "--format",

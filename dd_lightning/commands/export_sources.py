@@ -20,7 +20,6 @@ from dd_lightning.commands.export_flags import FOLDERS
 from dd_lightning.commands.export_state import NOT_STORED, TrainedState
 from dd_lightning.errors import OutageError, SettingError, some_names
 from dd_lightning.files import local_path
-from dd_lightning.protocol.saving.saved_steps import step_of
 from dd_lightning.settings.yaml_files import read_yaml
 from dd_lightning.stored.settings import migrate_settings
 from dd_lightning.theta import build_network
@@ -76,7 +75,7 @@ def _place_in_run(content: Mapping[str, Any]) -> Mapping[str, Any]:
 def _why_stale(place: Mapping[str, Any], run: Mapping[str, Any]) -> str:
     """Say how a learner's checkpoint is behind the model; "" within one merge of each fragment."""
     step = place["step"] + place.get("start_step", 0)
-    model_step = step_of(run["core"])
+    model_step = run["core"]["progress"]
     if model_step - step <= run["config"]["algorithm"]["sync_every"]:
         return ""
     return f"is of step {step}, while the model is of step {model_step}; see --step"

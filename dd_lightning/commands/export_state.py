@@ -63,8 +63,7 @@ class TrainedState:
             split_name(info["name"])[0]: info["kind"] for info in theta.state["layout"]["tensors"]
         }
         state = cls.of_weights(theta.whole, theta.extra, kinds)
-        files = theta.state.get("core", {}).get("meaning", {}).get("files", "")
-        state.files = base64.b64decode(files)
+        state.files = base64.b64decode(theta.state["core"]["meaning"]["files"])
         return state
 
     @classmethod

@@ -56,8 +56,8 @@ def _parser() -> OneLineParser:
     parser.add_argument(
         "--allow-mixed",
         action="store_true",
-        help="Accept parts of different steps, which several syncers could save before "
-        "0.9.0. --to-checkpoint then takes one name for each syncer.",
+        help="Accept parts of different steps, where several syncers have saved by themselves. "
+        "--to-checkpoint then takes one name for each syncer.",
     )
     return parser
 
@@ -110,20 +110,22 @@ def _of_live_run(asker: Asker, to: int | str, wait_s: float) -> dict[str, Any]:
 
 
 def _of_stopped_run(folder: Path, to: int | list[str], allows_mixed: bool) -> dict[str, Any]:
-    from dd_lightning.syncer.rollback import plan, roll_back
+    from dd_lightning.syncer.rollback import choice_of, plan, roll_back
 
-    found = plan(folder / "syncer", to, allows_mixed=allows_mixed)
+    choice = choice_of(to, allows_mixed)
+    found = plan(folder / "syncer", choice)
     with writing_privately(folder):
-        return roll_back(folder, found, _announce(asdict(found)))
+        return roll_back(folder, choice, _announce(asdict(found)))
 
 
 def _branch(target: str, to: int | list[str], allows_mixed: bool, into: Path) -> None:
-    from dd_lightning.syncer.rollback import branch, plan, separate_branch
+    from dd_lightning.syncer.rollback import branch, choice_of, plan, separate_branch
 
     _check_free(into)
     folder = _first_folder(target)
     run = local_path("target", target)
-    found = plan(folder / "syncer", to, allows_mixed=allows_mixed)
+    choice = choice_of(to, allows_mixed)
+    found = plan(folder / "syncer", choice)
     number = _announce(asdict(found))
     run_id = uuid.uuid4().hex[:12]
     place = into.resolve()
@@ -132,7 +134,7 @@ def _branch(target: str, to: int | list[str], allows_mixed: bool, into: Path) ->
     with taking_turns(place), appearing(place) as new:
         _check_free(into)  # another command may have had its turn first
         new.mkdir(mode=0o700)
-        branch(folder, found, number, new / folder.relative_to(run), run_id)
+        branch(folder, choice, number, new / folder.relative_to(run), run_id)
         for other in each_syncer(str(run))[1:]:
             (new / Path(other).name / "syncer").mkdir(parents=True)
         said = separate_branch(run, new, run_id)

@@ -182,8 +182,8 @@ class DataPositions:
     """Where the data of each slot goes on: the samples that were drawn of it, as far as was heard,
     over all owners of the slot.
 
-    Learners speak of micro-batches, each of its own size. Until one names its size, as in
-    checkpoints before version 7, a slot counts batches, which are then taken to be of that size.
+    Learners speak of micro-batches, each of its own size. Until one names its size, a slot counts
+    batches, which are then taken to be of that size.
 
     What a failure loses: of a learner killed, the batches after its last report, which are drawn
     again; of a syncer killed, what it heard since its checkpoint, until a living learner reports.

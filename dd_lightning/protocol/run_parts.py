@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field
 from typing import Any
@@ -77,8 +77,8 @@ class Arrivals:
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self.generations = dict(state["generations"])
-        self.forgotten_generation = state.get("forgotten_generation", 0)  # absent before 0.5.0
-        self.joins.update(state.get("joins", {}))  # in place, since `by_learner` knows this table
+        self.forgotten_generation = state["forgotten_generation"]
+        self.joins.update(state["joins"])  # in place, since `by_learner` knows this table
         self.slots = dict(state["slots"])
 
 
@@ -101,7 +101,7 @@ class Exits:
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self.finished = set(state["finished"])
-        self.is_plan_done = bool(self.finished) and state.get("plan_done", True)
+        self.is_plan_done = bool(self.finished) and state["plan_done"]
 
 
 @dataclass(slots=True)
@@ -112,11 +112,6 @@ class Tokens:
     past: dict[str, PastLives] = field(default_factory=dict)  # the sums of closed ones, by learner
     forgone: float = 0.0  # that absent learners would have trained in the steps so far
     missed_steps: dict[str, int] = field(default_factory=dict)  # by planned ones of unknown size
-
-    def merged(self, fragments: int) -> list[int]:
-        """Return the merged tokens of all learners in each of so many fragments."""
-        accounts: Sequence[Account | PastLives] = (*self.accounts.values(), *self.past.values())
-        return [sum(account.merged[index] for account in accounts) for index in range(fragments)]
 
     def ledger(self, learner: str, fragments: int) -> list[dict[str, int]]:
         """Return the learner's tokens by fragment, summed over its incarnations."""
@@ -142,10 +137,10 @@ class Tokens:
     def restore(self, state: Mapping[str, Any]) -> None:
         accounts = [Account.restore(row) for row in state["accounts"]]
         self.accounts = {account.incarnation: account for account in accounts}
-        past = deepcopy(state.get("past", {}))  # absent in older ones
+        past = deepcopy(state["past"])
         self.past = {learner: PastLives(**row) for learner, row in past.items()}
-        self.forgone = state.get("forgone_tokens", 0.0)
-        self.missed_steps = dict(state.get("missed_steps", {}))
+        self.forgone = state["forgone_tokens"]
+        self.missed_steps = dict(state["missed_steps"])
 
 
 @dataclass(slots=True)
@@ -172,16 +167,16 @@ class History:
 
     def restore(self, state: Mapping[str, Any], epoch: int, contents: Contents) -> None:
         """Go on in this epoch from a checkpoint whose richest fragment has these contents."""
-        self.was_stopped = state.get("stopped", False)
+        self.was_stopped = state["stopped"]
         self.restored_epoch = state.get("records_epoch", state["epoch"])
         self.restored_training = max(1, state["training"])
-        self.lineage_epoch = state.get("lineage_epoch", 0)  # absent in older ones
-        self.rollbacks = state.get("rollbacks", 0)
-        self.rollback_epoch = state.get("rollback_epoch", 0)
+        self.lineage_epoch = state["lineage_epoch"]
+        self.rollbacks = state["rollbacks"]
+        self.rollback_epoch = state["rollback_epoch"]
         if state.get("is_rollback"):  # it undoes what was trained before it, and not what since
             self.lineage_epoch = self.rollback_epoch = min(epoch, state["epoch"] + 1)
             self.rolled_back_to = contents
-        elif state.get("rolled_back_to"):
+        elif state["rolled_back_to"]:
             self.rolled_back_to = Contents(*state["rolled_back_to"])
 
 

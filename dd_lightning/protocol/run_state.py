@@ -692,7 +692,6 @@ class RunState:
             "package_version": __version__,
             "epoch": self.epoch,
             "run_id": self.run_id,
-            "first_run": "",  # unused since 0.9.0
             "config": self.config.to_dict(),
             "tensors": [
                 [t.name, list(t.shape), t.kind, t.module]
@@ -741,26 +740,26 @@ class RunState:
         self.book.next_round = state["next_round"]
         self.book.offset = state["offset"]
         self.clock.value = state["clock"]
-        self.clock.furthest = state.get("furthest", state["clock"])  # absent in older ones
-        self.first_step = state.get("first_step", 0)
-        self.progress = state.get("progress", self.clock.furthest)  # absent before 0.3.0
+        self.clock.furthest = state["furthest"]
+        self.first_step = state["first_step"]
+        self.progress = state["progress"]
         self.merges = state["merges"]
-        self.meaning = Meaning(**state.get("meaning", {}))  # absent in older ones
-        self.positions = DataPositions(state.get("positions", ()))  # absent in older ones
+        self.meaning = Meaning(**state["meaning"])
+        self.positions = DataPositions(state["positions"])
         for part in (self.fragments, self.arrivals, self.exits, self.tokens):
             part.restore(state)
         made = [(epoch, number) for epoch, number in state["versions"]]
         self.lineage = Lineage(self.epoch, self.config.algorithm.sync_every, made)
-        self.lineage.restore(state, self.tokens.merged(len(made)), self.progress)
-        self.sizes.learn(state.get("sizes", ()))  # absent before 0.7.0
+        self.lineage.restore(state, self.progress)
+        self.sizes.learn(state["sizes"])
         self.history.restore(state, self.epoch, max(map(self.lineage.contents, range(len(made)))))
-        self.links.restore(state.get("links", {}))  # absent before 0.4.0
+        self.links.restore(state["links"])
         self.shortfalls.restore(state)
-        self.health.restore(state.get("health", {}))
-        self.loss_watch.restore(state.get("loss_watch", {}))
-        self.learner_settings.known |= state.get("learner_settings", {})
+        self.health.restore(state["health"])
+        self.loss_watch.restore(state["loss_watch"])
+        self.learner_settings.known |= state["learner_settings"]
         # a rollback brings back older learners
         for table in (*self.fragments.contains, *self.learner_tables):
             for forgotten in table.keys() - self.arrivals.generations.keys():
                 del table[forgotten]
-        self.attendance.restore(state.get("attendance", {}))  # it also has those that never joined
+        self.attendance.restore(state["attendance"])  # it also has those that never joined

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from itertools import zip_longest
 from typing import Any
+
+from dd_lightning.stored.several_syncers import interleaved
 
 FORMAT = 4
 # The fields that messages had up to format 3, and which today's refuse.
@@ -67,10 +68,5 @@ def _as_one(parts: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
 
 
 def _tables(records: Sequence[Mapping[str, Any]], *names: str) -> dict[str, list[Any]]:
-    """Return each named table by fragment. The fragments were dealt to the syncers in turn."""
-    absent = object()
-    tables = {}
-    for name in names:
-        turns = zip_longest(*(record.get(name, ()) for record in records), fillvalue=absent)
-        tables[name] = [row for turn in turns for row in turn if row is not absent]
-    return tables
+    """Return each named table by fragment, given each syncer's record."""
+    return {name: interleaved([record.get(name, ()) for record in records]) for name in names}

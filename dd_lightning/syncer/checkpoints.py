@@ -35,28 +35,30 @@ from lightning_utilities.core.apply_func import apply_to_collection
 from torch import Tensor, UntypedStorage
 from torch.utils import serialization
 
-from dd_lightning.algorithm.checks import refuse
-from dd_lightning.checksums import read_json, sealed
+from dd_lightning.checksums import sealed
 from dd_lightning.crash_points import reach
 from dd_lightning.files import PARTIAL, copy_atomically, replacing, write_atomically
 from dd_lightning.protocol.actions import CutDone, WriteCheckpoint
+from dd_lightning.stored.checkpoint import load_checkpoint
 from dd_lightning.syncer.folder import (
+    CUT_NAME,
+    CUTS,
     Disk,
+    cut_file,
     list_checkpoints,
     newest_checkpoint,
     number_of,
+    read_manifest,
 )
 from dd_lightning.syncer.history import CheckpointInfo, read_core, read_history, thinned
 from dd_lightning.theta import SyncerCheckpoint, read_checkpoint
 
 log = logging.getLogger(__name__)
-CUTS = "cuts"
 LAST_CUT = "last_cut"  # number of the last one that was asked for
 FREE_BYTES = 1 << 28  # so much of a checkpoint may be in memory twice, however small a fragment is
 MOST_TWICE = 2  # fragments of a larger model, with their optimizer's state
 _SETTING = threading.Lock()  # one of torch's, for the whole process
 _UNFINISHED = re.compile(r"step-\d+-\d+\.ckpt\..*")
-_CUT = re.compile(r"c(\d+)\.(?:ckpt|json)")
 
 
 # --------------------------------------------------------------------- writing
@@ -236,7 +238,7 @@ class BackgroundCheckpointIO(TorchCheckpointIO):
 
     def load_checkpoint(self, path: Any, *_: Any, **__: Any) -> dict[str, Any]:
         """Θ stays in the file until it is copied into place, so that it is in memory once."""
-        found = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+        found = load_checkpoint(Path(path))
         states = apply_to_collection(found["optimizer_states"], Tensor, Tensor.clone)
         return found | {"optimizer_states": states}
 
@@ -295,11 +297,6 @@ def read_config(checkpoint: Path) -> dict[str, Any]:
 # --------------------------------------------------------------------- consistent cuts
 
 
-def cut_file(cut: str) -> str:
-    """Where the syncer's record of a cut lies in its folder."""
-    return f"{CUTS}/{cut}.ckpt"
-
-
 def cut_of(job: WriteCheckpoint) -> str:
     """The cut that a checkpoint is the syncer's record of, "" for an ordinary one."""
     return job.state.get("cut", {}).get("id", "")
@@ -322,37 +319,13 @@ def remove_unfinished(folder: Path) -> int:
     last = int(text) if text.isdigit() else 0  # else the cuts' own files tell it
     for path in (folder / CUTS).glob("*"):
         is_partial = path.name.endswith(PARTIAL)
-        found = (_CUT.match if is_partial else _CUT.fullmatch)(path.name)
+        found = (CUT_NAME.match if is_partial else CUT_NAME.fullmatch)(path.name)
         if found is None:
             continue
         last = max(last, int(found[1]))
         if is_partial or not path.with_suffix(".json").exists():
             path.unlink()
     return last
-
-
-def complete_cuts(folder: Path) -> list[str]:
-    """Ids of the cuts that exist, oldest first."""
-    found = [path.stem for path in (folder / CUTS).glob("c*.json") if _CUT.fullmatch(path.name)]
-    return sorted(found, key=lambda cut: int(cut[1:]))
-
-
-def read_manifest(folder: Path, cut: str) -> dict[str, Any]:
-    """What a cut consists of.
-
-    Raises:
-        ValueError: there is no such cut.
-    """
-    path = folder / CUTS / f"{cut}.json"
-    fix = "Choose another distributed checkpoint."
-    manifest: dict[str, Any] = read_json(path, dict, fix) if path.is_file() else {}
-    if not manifest.get("complete") or not (folder / cut_file(cut)).is_file():
-        there = ", ".join(complete_cuts(folder)) or "none is there"
-        fix = "`dd-lightning checkpoint RUN` takes one of a running run."
-        raise refuse(
-            "--cut", cut, f"the id of a complete distributed checkpoint of this run ({there})", fix
-        )
-    return manifest
 
 
 def read_cut(folder: Path, cut: str) -> SyncerCheckpoint:

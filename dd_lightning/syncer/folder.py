@@ -14,6 +14,7 @@ from typing import IO, Any
 
 import msgspec
 
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.checksums import is_sound, read_json, write_json
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import OutageError
@@ -21,6 +22,8 @@ from dd_lightning.files import naming_errors, replacing
 from dd_lightning.host.locks import try_lock
 
 STARTED, LOCK, EPOCH = "started", "lock", "epoch"
+CUTS = "cuts"
+CUT_NAME = re.compile(r"c(\d+)\.(?:ckpt|json)")
 _NAME = re.compile(r"step-(\d+)-(\d+)\.ckpt")
 
 
@@ -85,6 +88,35 @@ def number_of(path: Path) -> tuple[int, int]:
     match = _NAME.fullmatch(path.name)
     assert match is not None  # `list_checkpoints` returns no others
     return int(match[1]), int(match[2])
+
+
+def cut_file(cut: str) -> str:
+    """Where the syncer's record of a cut lies in its folder."""
+    return f"{CUTS}/{cut}.ckpt"
+
+
+def complete_cuts(folder: Path) -> list[str]:
+    """Ids of the cuts that exist, oldest first."""
+    found = [path.stem for path in (folder / CUTS).glob("c*.json") if CUT_NAME.fullmatch(path.name)]
+    return sorted(found, key=lambda cut: int(cut[1:]))
+
+
+def read_manifest(folder: Path, cut: str) -> dict[str, Any]:
+    """What a cut consists of.
+
+    Raises:
+        ValueError: there is no such cut.
+    """
+    path = folder / CUTS / f"{cut}.json"
+    fix = "Choose another distributed checkpoint."
+    manifest: dict[str, Any] = read_json(path, dict, fix) if path.is_file() else {}
+    if not manifest.get("complete") or not (folder / cut_file(cut)).is_file():
+        there = ", ".join(complete_cuts(folder)) or "none is there"
+        fix = "`dd-lightning checkpoint RUN` takes one of a running run."
+        raise refuse(
+            "--cut", cut, f"the id of a complete distributed checkpoint of this run ({there})", fix
+        )
+    return manifest
 
 
 class Disk:

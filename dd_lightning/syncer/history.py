@@ -15,7 +15,8 @@ import msgspec
 from dd_lightning.checksums import is_sound
 from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL
-from dd_lightning.protocol.saving.saved_steps import flaws, step_of
+from dd_lightning.protocol.saving.saved_steps import flaws
+from dd_lightning.stored.checkpoint import PART_NAME, STATE_KEY, load_checkpoint, part_files
 from dd_lightning.syncer.folder import list_checkpoints, number_of
 
 UNDONE = "undone"  # in a run's `syncer/`: what rollbacks have left behind; it is never thinned
@@ -50,15 +51,10 @@ def read_core(checkpoint: Path) -> dict[str, Any]:
     Raises:
         ValueError: the file is damaged, or is not a syncer's checkpoint.
     """
-    import torch
-
-    from dd_lightning.theta import STATE_KEY
-
     try:
         if checkpoint.exists() and not is_sound(checkpoint, with_tensors=False):
             raise ValueError("a checksum does not match")
-        found = torch.load(checkpoint, map_location="cpu", weights_only=True, mmap=True)
-        return dict(found[STATE_KEY]["core"])
+        return dict(load_checkpoint(checkpoint)[STATE_KEY]["core"])
     except OSError:
         raise
     except Exception as error:  # of zipfile, of torch's reader, of whatever was in it
@@ -78,12 +74,10 @@ def read_history(folder: Path) -> list[CheckpointInfo]:
 @functools.lru_cache(maxsize=4096)
 def _describe(path: Path, _identity: tuple[int, ...]) -> CheckpointInfo:
     core = read_core(path)
-    step = step_of(core)
-    tokens = round(core.get("tokens_merged", 0))
     return CheckpointInfo(
         path.name,
-        step,
-        tokens,
+        core["progress"],
+        round(core["tokens_merged"]),
         core.get("loss"),
         is_snapshot="snapshot" in core,
         is_mixed=bool(flaws(core)),
@@ -107,16 +101,12 @@ def _part_names(checkpoint: Path, _identity: tuple[int, ...]) -> tuple[str, ...]
 
 def own_parts(folder: Path) -> list[Path]:
     """Return the files in a `parts/` folder that a syncer has written, or has begun to write."""
-    from dd_lightning.theta import PART_NAME
-
     names = re.compile(rf"{PART_NAME}(.*{re.escape(PARTIAL)})?")
     return [file for file in folder.glob("*") if names.fullmatch(file.name)]
 
 
 def with_parts(checkpoint: Path) -> list[Path]:
     """Return a checkpoint's file, followed by those of the parts that it names."""
-    from dd_lightning.theta import part_files  # it imports torch
-
     return [checkpoint, *part_files(checkpoint, part_names(checkpoint))]
 
 

@@ -37,8 +37,16 @@ from dd_lightning.records.running_summary import STATE
 from dd_lightning.records.tape import EVALUATIONS, TAPE
 from dd_lightning.settings.masking import bare_url
 from dd_lightning.settings.yaml_files import read_stored
-from dd_lightning.syncer.checkpoints import LAST_CUT, complete_cuts, cut_file
-from dd_lightning.syncer.folder import Started, list_checkpoints, number_of, read_started
+from dd_lightning.stored.checkpoint import PART_NAME, PARTS, STATE_KEY
+from dd_lightning.syncer.checkpoints import LAST_CUT
+from dd_lightning.syncer.folder import (
+    Started,
+    complete_cuts,
+    cut_file,
+    list_checkpoints,
+    number_of,
+    read_started,
+)
 from dd_lightning.syncer.history import (
     UNDONE,
     CheckpointInfo,
@@ -51,7 +59,6 @@ from dd_lightning.syncer.history import (
 from dd_lightning.syncer.mirror_claims import Contents, Copy, is_superseded, lacking, note_successor
 from dd_lightning.syncer.mirror_seal import code_in, seal
 from dd_lightning.syncer.mirror_store import Store, blocks_of
-from dd_lightning.theta import PART_NAME, PARTS, STATE_KEY
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -156,7 +163,7 @@ class Mirror:
             return Contents(next(own, None), copies)
 
     def beside(self, below: str) -> Mirror:
-        """Return the mirror in another subfolder, as each syncer had one before 0.9.0."""
+        """Return the mirror in another subfolder."""
         other = Mirror(self._whole_url, below)
         other.trusted = self.trusted
         return other
@@ -217,7 +224,7 @@ class Mirror:
             files = {path: files[path] for path in files if path in kept or "/step-" not in path}
             secrets = seal(run_dir) or "".join(earlier.sealed for earlier in before[:1])
             path = f"syncer/{local[0].file}"
-            rollbacks = core.get("rollbacks", 0)
+            rollbacks = core["rollbacks"]
             copy = Copy(started.run_id, path, core["config"], files, history, secrets, rollbacks)
             self._claim(started, run_dir / "syncer")  # another may have begun during the upload
             self._number += 1
@@ -393,6 +400,18 @@ class Mirror:
                         self._fetch_file(copy, path, run_dir)
                 except (MirrorError, _Damaged) as error:
                     log.warning("%s is not fetched, which a replay needs: %s", path, error)
+
+    def fetch_missing(self, run_dir: Path, cut: str | None) -> None:
+        """Download all checkpoints that a folder lacks, and this cut. Raises as `fetch` does."""
+        contents = self.contents()
+        folder = run_dir / "syncer"
+        for newest in contents.copies[:1]:
+            if not list_checkpoints(folder):
+                folder.mkdir(parents=True, exist_ok=True)
+                self.fetch(contents, run_dir)
+            self.fetch_history(newest, run_dir, keep=len(newest.history), older=0)
+            if cut is not None and cut not in complete_cuts(folder):
+                self.fetch_cut(newest, cut, run_dir)
 
     def restore(self, checkpoint: Path) -> None:
         """Download a checkpoint of the run's `syncer/` folder again, with its parts.

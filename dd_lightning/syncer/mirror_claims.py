@@ -78,7 +78,7 @@ def lacking(folder: Path, copy: Copy) -> str:
     if theirs is None or theirs in history or (folder / UNDONE / name).exists():
         return ""  # if the folder has less, it has gone back on purpose
     tokens = history[0].tokens if history else 0
-    rollbacks = read_core(folder / history[0].file).get("rollbacks", 0) if history else 0
+    rollbacks = read_core(folder / history[0].file)["rollbacks"] if history else 0
     if (copy.rollbacks, theirs.tokens) <= (rollbacks, tokens):
         return ""
     after = " after a rollback that the folder lacks" if copy.rollbacks > rollbacks else ""

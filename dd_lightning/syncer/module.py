@@ -49,9 +49,10 @@ from dd_lightning.protocol.layout import Layout, fragments_of
 from dd_lightning.protocol.messages import Contribution, Extra, Version
 from dd_lightning.protocol.recovery.lineage import MOST_LAG
 from dd_lightning.protocol.safeguards.guard import Guard
+from dd_lightning.stored.checkpoint import FORMAT, STATE_KEY
 from dd_lightning.syncer.candidates import Candidate, screen, size_of
 from dd_lightning.syncer.own_work import fit_own_work, start_of_work
-from dd_lightning.theta import FORMAT, STATE_KEY, stored_extra
+from dd_lightning.theta import stored_extra
 from dd_lightning.transport.copies import Copies
 from dd_lightning.transport.extra import merge_extra
 from dd_lightning.transport.payload import PayloadCodec, Steps, encode_values
@@ -599,9 +600,10 @@ class SyncerModule(LightningModule):
             checkpoint[STATE_KEY]["held"] = self.merger.held()
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """The guard goes on with its history; checkpoints before 0.3.0 have none."""
-        if self.config.part[0] == 0:  # a further syncer is told the first one's
-            self.merger.guard.load_state_dict(checkpoint.get(STATE_KEY, {}).get("guard", {}))
+        """The guard goes on with its history."""
+        is_first = self.config.part[0] == 0  # a further syncer is told the first one's
+        if is_first and STATE_KEY in checkpoint:
+            self.merger.guard.load_state_dict(checkpoint[STATE_KEY]["guard"])
 
     # Θ's own names, without a prefix
 

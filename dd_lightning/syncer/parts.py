@@ -8,22 +8,24 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dd_lightning.checksums import DamagedFile, is_sound
 from dd_lightning.errors import SettingError
-from dd_lightning.syncer.folder import list_checkpoints, number_of
+from dd_lightning.stored.checkpoint import STATE_KEY, WholeCheckpoint, load_checkpoint
+from dd_lightning.stored.several_syncers import load_whole
+from dd_lightning.syncer.folder import cut_file, list_checkpoints, number_of, read_manifest
 from dd_lightning.syncer.history import (
+    UNDONE,
     checkpoint_at,
     is_sound_with_parts,
     newest_at,
-    read_core,
     read_history,
     with_parts,
 )
-from dd_lightning.syncer.shards.older_runs import count_of, is_older, older_files
 from dd_lightning.transport.addresses import each_syncer
 
 if TYPE_CHECKING:
@@ -33,6 +35,26 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 _warn_once = functools.cache(log.warning)  # the evaluator looks for a checkpoint again and again
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """Says which checkpoint of a run is wanted. By default that is the newest sound one.
+
+    Attributes:
+        step: the newest one at or before this step.
+        cut: this distributed checkpoint.
+        names: the file of this name, or that of each syncer.
+        allows_mixed: the syncers' parts may be of different steps.
+    """
+
+    step: int | None = None
+    cut: str | None = None
+    names: Sequence[str] = ()
+    allows_mixed: bool = False
+
+
+NEWEST = Choice()
 
 
 def syncer_folders(run: Path) -> list[Path]:
@@ -119,28 +141,35 @@ def sound_checkpoint(folder: Path, at_most: int | None = None) -> Path:
     return found
 
 
-def common_files(run: Path, at_most: int | None = None) -> list[Path]:
-    """Return what `put_together` needs of the run's newest sound checkpoint. Raises SettingError.
+def find_checkpoint(folder: Path, choice: Choice = NEWEST) -> WholeCheckpoint:
+    """Return the chosen checkpoint of the first syncer's `syncer/`. Raises SettingError."""
+    if choice.cut is not None:
+        read_manifest(folder, choice.cut)  # it refuses what is not complete
+        file = folder / cut_file(choice.cut)
+    elif choice.names:
+        file = _named(folder, choice.names[0])
+    else:
+        file = sound_checkpoint(folder, choice.step)
+    return load_whole(file, choice.step, choice.names, choice.allows_mixed)
 
-    That is the first syncer's file, or one of each syncer if it is from before release 0.9.0.
 
-    Args:
-        at_most: only checkpoints at or before this step count.
-    """
-    folder = syncer_folders(run)[0]
-    first = sound_checkpoint(folder, at_most)
-    return older_files(folder, count_of(read_core(first)), at_most) if is_older(first) else [first]
+def _named(folder: Path, name: str) -> Path:
+    """Return the checkpoint of this name, even if a rollback has undone it."""
+    for place in (folder, folder / UNDONE):
+        if (file := place / Path(name).name) in list_checkpoints(place):
+            return file
+    known = (*read_history(folder), *read_history(folder / UNDONE))
+    allowed = ", ".join(f"{info.file} (step {info.step})" for info in known) or "none"
+    raise SettingError(f"--to-checkpoint is {name!r}; the run's checkpoints: {allowed}.")
 
 
 def mapped_parameters(checkpoint: Path) -> dict[str, Tensor]:
     """Return the parameters in a checkpoint and its parts, without reading them into memory."""
-    import torch
-
-    from dd_lightning.theta import PARAMETERS, STATE_KEY
+    from dd_lightning.theta import PARAMETERS
 
     found: dict[str, Tensor] = {}
     for file in with_parts(checkpoint):
-        loaded = torch.load(file, map_location="cpu", weights_only=True, mmap=True)
+        loaded = load_checkpoint(file)
         kinds = {info["name"]: info["kind"] for info in loaded[STATE_KEY]["layout"]["tensors"]}
         tensors = loaded["state_dict"].items()
         found |= {name: tensor for name, tensor in tensors if kinds[name] in PARAMETERS}

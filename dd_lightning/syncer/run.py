@@ -37,18 +37,20 @@ from dd_lightning.records import TapeError
 from dd_lightning.records.running_summary import RunningSummary
 from dd_lightning.records.tape import SCHEMA, TAPE, TapeWriter, last_second
 from dd_lightning.scheduler import is_started_again
+from dd_lightning.stored.several_syncers import convert
 from dd_lightning.syncer.checkpoints import (
     BackgroundCheckpointIO,
     CheckpointWriter,
     SyncerCheckpoint,
     adopt,
-    complete_cuts,
     read_cut,
     remove_unfinished,
 )
 from dd_lightning.syncer.folder import (
     RunLock,
     Started,
+    complete_cuts,
+    cut_file,
     list_checkpoints,
     read_started,
 )
@@ -64,8 +66,6 @@ from dd_lightning.syncer.settings import SyncerSettings
 from dd_lightning.syncer.shards.first import Shards
 from dd_lightning.syncer.shards.gathering import Gathering, GatheringWriter
 from dd_lightning.syncer.shards.messages import End
-from dd_lightning.syncer.shards.migration import migrate
-from dd_lightning.syncer.site_news import sizes_on_tape
 from dd_lightning.syncer.status import TapeFeed, package_versions, without_paths
 from dd_lightning.theta import parameters_sha256, read_checkpoint
 from dd_lightning.transport.syncer_channel import SyncerChannel
@@ -232,10 +232,6 @@ class SyncerRun:
         if restored is not None and self._settings.cut is not None:
             plugins.append(CutRestore(restored.state["core"]))
         self._core = self._make_core(restored, plugins)
-        if restored is not None and "sizes" not in restored.state["core"]:
-            self._core.run.sizes.learn(
-                sizes_on_tape(settings.run_dir, self._core.run.arrivals.slots)
-            )
         self._merges_before = self._core.run.merges
         if restored is not None and self._settings.cut is not None:
             adopt(self._folder, restored, self._lock.epoch)  # nothing can fail the start any more
@@ -523,11 +519,14 @@ class SyncerRun:
         )
 
     def _migrate(self) -> str:
-        """Make one checkpoint of those of several syncers before 0.9.0. Return what to say."""
+        """Bring the checkpoint that is resumed into today's form. Return what to say."""
         settings = self._settings
         if settings.config.part[1] == 1 or not settings.resume or settings.weights_from:
             return ""
-        said = migrate(self._folder, self._lock.epoch, settings.cut, settings.mirror)
+        files = [self._folder / info.file for info in read_history(self._folder)[:1]]
+        if settings.cut is not None:
+            files = [self._folder / cut_file(settings.cut)]
+        said = convert(files[0], self._lock.epoch, settings.mirror) if files else ""
         if said:
             self._settings = dataclasses.replace(settings, cut=None)
         return said

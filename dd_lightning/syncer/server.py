@@ -50,21 +50,14 @@ from dd_lightning.protocol.messages import (
     Welcome,
 )
 from dd_lightning.protocol.syncer_core import SyncerCore
-from dd_lightning.syncer.checkpoints import (
-    PartError,
-    Saved,
-    cut_file,
-    cut_of,
-    note_last_cut,
-    write_manifest,
-)
-from dd_lightning.syncer.folder import number_of
+from dd_lightning.syncer.checkpoints import PartError, Saved, cut_of, note_last_cut, write_manifest
+from dd_lightning.syncer.folder import cut_file, number_of
 from dd_lightning.syncer.fragments import StoredFragments, most_payload_bytes
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror import Mirrored, MirrorError
 from dd_lightning.syncer.mirror_seal import sealed_at
 from dd_lightning.syncer.module import Merged, RoundStream
-from dd_lightning.syncer.rollback import LiveRollback, Order, plan
+from dd_lightning.syncer.rollback import LiveRollback, Order, choice_of, plan
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.saving import Saving
 from dd_lightning.syncer.shards.first import Event, MergedElsewhere, ShardLost, Shards, Upload
@@ -632,7 +625,7 @@ class SyncerServer:
             raise ValueError("it cannot go back now; when the run has ended, roll its folder back")
         order = msgspec.convert(query.body, Order)
         if query.what == "rollback_plan":
-            return asdict(plan(self._folder, order.to, self._core.run.progress))
+            return asdict(plan(self._folder, choice_of(order.to), self._core.run.progress))
         step = self.rollback.order(order.to, order.number)
         self._core.progress.roll_back(step, self._clock())
         self._asked_to_end = (MOVED, "an operator's rollback")

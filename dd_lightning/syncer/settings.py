@@ -20,13 +20,14 @@ from dd_lightning.files import local_path
 from dd_lightning.protocol.config import AUTO, PRESETS, SyncerConfig
 from dd_lightning.records.tape import SUMMARY, TAPE
 from dd_lightning.settings.yaml_files import parse_yaml, read_checked
-from dd_lightning.syncer.checkpoints import cut_file, read_manifest
 from dd_lightning.syncer.flags import make_parser
 from dd_lightning.syncer.folder import (
     EPOCH,
     LOCK,
+    cut_file,
     list_checkpoints,
     newest_checkpoint,
+    read_manifest,
     read_started,
 )
 from dd_lightning.syncer.mirror import Mirror, within

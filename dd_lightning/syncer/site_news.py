@@ -6,14 +6,11 @@ That comes from the reports of `dd-lightning join`, the allow-list, and the laun
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
 from pathlib import Path
 
-from dd_lightning.protocol.messages import Size
 from dd_lightning.protocol.run_state import RunState
 from dd_lightning.protocol.sites.site_states import STARTING, UNREACHABLE
 from dd_lightning.records.site_reports import UNREACHED, SiteReports
-from dd_lightning.records.tape import TAPE, read_recent
 
 
 class SiteNews:
@@ -54,17 +51,3 @@ class SiteNews:
                 run.attendance.explain(site, UNREACHABLE, reason)
             elif absence.state == UNREACHABLE:
                 run.attendance.explain(site, STARTING)
-
-
-def sizes_on_tape(run_dir: Path, slots: Mapping[str, int]) -> list[Size]:
-    """Return the learners' sizes by the event log's end. Checkpoints before 0.7.0 lack them."""
-    sizes = {}
-    for row in read_recent(run_dir / TAPE):
-        if row["event"] != "learner_stats" or row["learner"] not in slots:
-            continue
-        if all(row.get(key) for key in ("odometer", "seconds_stepping", "step_seconds_p50")):
-            learner = row["learner"]
-            tokens_per_s = row["odometer"] / row["seconds_stepping"]
-            batch = tokens_per_s * row["step_seconds_p50"]
-            sizes[learner] = Size(slots[learner], learner, batch, tokens_per_s)
-    return list(sizes.values())

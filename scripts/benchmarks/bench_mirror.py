@@ -23,9 +23,9 @@ from bench_merge import SyncerSide
 from dd_lightning.files import replacing
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.saving.checkpoints import mirror_interval_s
+from dd_lightning.stored.checkpoint import FORMAT, STATE_KEY
 from dd_lightning.syncer.folder import Started
 from dd_lightning.syncer.mirror import Mirror
-from dd_lightning.theta import STATE_KEY
 
 FRAGMENTS = 24
 LEARNERS = 4
@@ -49,7 +49,8 @@ def measure(side: SyncerSide, mirror: Mirror, run: Path, parameters: int, number
     state = {"values": torch.full((2 * parameters,), float(number))}
     checkpoint = run / "syncer" / f"step-1-{number}.ckpt"
     with replacing(checkpoint, fsync=True) as file:
-        torch.save(state | {STATE_KEY: {"core": {"config": {}}}}, file)
+        core = {"config": {}, "progress": number, "tokens_merged": 0, "gaps": [], "rollbacks": 0}
+        torch.save(state | {STATE_KEY: {"format": FORMAT, "core": core}}, file)
     del state
 
     def copy() -> tuple[float, float]:

@@ -16,7 +16,7 @@ from safetensors.torch import load_file, save_file
 from dd_lightning.cli import main
 from dd_lightning.commands.export_place import exporting
 from dd_lightning.errors import SettingError, StorageError
-from dd_lightning.theta import STATE_KEY
+from tests.saved_states import checkpoint_of
 
 pytestmark = pytest.mark.unit
 WEIGHT = torch.arange(4096.0)
@@ -26,8 +26,7 @@ WEIGHT = torch.arange(4096.0)
 def _run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("run/syncer").mkdir(parents=True)
-    state = {"layout": {"tensors": [{"name": "weight", "kind": "parameter"}]}, "core": {}}
-    torch.save({"state_dict": {"weight": WEIGHT}, STATE_KEY: state}, "run/syncer/step-1-0.ckpt")
+    torch.save(checkpoint_of({"weight": WEIGHT}), "run/syncer/step-1-0.ckpt")
 
 
 def everything():

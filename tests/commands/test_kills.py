@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from dd_lightning.experiment.run_files import MARK, written_files
-from dd_lightning.syncer.parts import common_files
+from dd_lightning.syncer.parts import find_checkpoint, syncer_folders
 from dd_lightning.theta import load_parameters, parameters_sha256
 from dd_lightning.transport.keys import read_allowed
 from tests.support import stored_run
@@ -35,7 +35,9 @@ def content(*patterns):
 
 
 def weights(home, name="run"):
-    return parameters_sha256(load_parameters(common_files(home.folder / name)[0]))
+    return parameters_sha256(
+        load_parameters(find_checkpoint(syncer_folders(home.folder / name)[0]).path)
+    )
 
 
 def branch(home):

@@ -15,8 +15,8 @@ from dd_lightning.cli import main
 from dd_lightning.records import read_tape
 from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.syncer.history import read_core, read_history
-from dd_lightning.syncer.parts import common_files
-from dd_lightning.theta import put_together, read_checkpoint
+from dd_lightning.syncer.parts import Choice, find_checkpoint, syncer_folders
+from dd_lightning.theta import read_checkpoint, read_whole
 from dd_lightning.transport.addresses import each_syncer
 from tests.support.loops import LOOPS, Net, Rows
 from tests.syncer_process import END_S, Syncer, until
@@ -82,8 +82,7 @@ def test_a_live_run_goes_back_and_its_learner_follows(tmp_path, start, loop, par
 
     def operator():
         until(lambda: len(seen) > 100)
-        for file in common_files(run, 40):
-            wanted.update(put_together([read_checkpoint(file)]).values)
+        wanted.update(read_whole(find_checkpoint(syncer_folders(run)[0], Choice(step=40))).values)
         assert main(["rollback", address, "--to-checkpoint", *["step-9-9.ckpt"] * parts]) == 1
         assert main(["rollback", address, "--to-step", "40"]) == 0
         is_back.set()

@@ -22,7 +22,7 @@ from dd_lightning.launch.sites.site_file import SiteFile
 from dd_lightning.records import read_tape
 from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.syncer.history import read_history
-from dd_lightning.syncer.parts import common_files
+from dd_lightning.syncer.parts import syncer_folders
 from dd_lightning.theta import read_checkpoint
 from tests.compatibility import loops, sharded, streams
 from tests.compatibility.rounding import rounding
@@ -372,7 +372,7 @@ def test_two_syncers_are_exported_and_rolled_back(release):
 
     newest, initial = exported("shards"), exported("shards", "--step", "0")
     assert newest.keys() == initial.keys() == torch.load("shards.pt").keys()
-    step = read_history(common_files(Path("shards"))[0].parent)[0].step
+    step = read_history(syncer_folders(Path("shards"))[0])[0].step
     at_step = exported("shards", "--step", str(step))  # another syncer's newest part may be later
     assert main(["rollback", "shards", "--to-step", str(step), "--into", "branch"]) == 0
     assert main(["rollback", "shards", "--to-step", "0"]) == 0

@@ -8,8 +8,7 @@ import pytest
 import torch
 
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.syncer.checkpoints import complete_cuts
-from dd_lightning.syncer.folder import newest_checkpoint
+from dd_lightning.syncer.folder import complete_cuts, newest_checkpoint
 from dd_lightning.theta import read_checkpoint
 from tests.cut_runs import Batches, Model, Run, cut_and_throw_away
 from tests.trainers import WAIT_S, StartTogether, assert_equal, loader, values

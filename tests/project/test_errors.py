@@ -12,8 +12,7 @@ from dd_lightning.errors import ExitCode
 from dd_lightning.experiment.training.task import build_module, load_trained
 from dd_lightning.host.processes import scrubbed_environment
 from dd_lightning.lab.commands.prepare import prepare_data
-from dd_lightning.syncer.checkpoints import read_manifest
-from dd_lightning.syncer.folder import RunLocked
+from dd_lightning.syncer.folder import RunLocked, read_manifest
 from dd_lightning.tasks.data.fetch import FetchError, Inaccessible
 from tests.pages import DOCS, ROOT
 

@@ -12,7 +12,7 @@ import pytest
 from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
 from dd_lightning.records.tape import EVALUATIONS, TapeWriter, read_evaluations
-from dd_lightning.syncer.best import best_files, kept_if_best
+from dd_lightning.syncer.best import best_file, kept_if_best
 
 pytestmark = pytest.mark.unit
 
@@ -38,22 +38,22 @@ def test_the_best_stays_although_it_is_pruned_while_it_is_evaluated(
     for merges, loss in enumerate([3.0, math.nan, 1.0, 2.0]):
         file = tmp_path / f"syncer/step-1-{merges}.ckpt"
         file.write_text(str(loss))
-        with kept_if_best(tmp_path, [file]):
+        with kept_if_best(tmp_path, file):
             file.unlink()
             record(tmp_path, file.name, loss)
     (kept,) = tmp_path.rglob("*.ckpt")
     assert kept.read_text() == "1.0"
-    assert best_files(tmp_path) == ([kept], [])
+    assert best_file(tmp_path) == (kept, [])
 
 
 def test_an_earlier_run_gives_the_best_that_is_left_and_says_so(tmp_path):
     (tmp_path / "syncer").mkdir()
     record(tmp_path, "step-1-1.ckpt", 1.0)
     with pytest.raises(SettingError, match="no evaluated checkpoint"):
-        best_files(tmp_path)
+        best_file(tmp_path)
     record(tmp_path, "step-1-2.ckpt", 2.0)
     (tmp_path / "syncer/step-1-2.ckpt").touch()
-    (file,), (warning,) = best_files(tmp_path)
+    file, (warning,) = best_file(tmp_path)
     assert file.name == "step-1-2.ckpt" and "in no checkpoint" in warning
 
 

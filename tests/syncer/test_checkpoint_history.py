@@ -17,7 +17,7 @@ from dd_lightning.protocol.syncer_core import SyncerCore
 from dd_lightning.syncer.checkpoints import CheckpointWriter
 from dd_lightning.syncer.history import CheckpointInfo, checkpoint_at, read_history, thinned
 from dd_lightning.syncer.resuming import continued
-from dd_lightning.theta import STATE_KEY
+from tests.saved_states import checkpoint_of
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit
@@ -72,8 +72,8 @@ def test_what_the_run_has_gone_back_behind_is_no_history():
 @pytest.fixture
 def folder(tmp_path):
     for step in range(1, 32):
-        core = {"clock": step} | ({"snapshot": True} if step == 3 else {})
-        torch.save({STATE_KEY: {"core": core}}, tmp_path / at(step).file)
+        core = {"progress": step} | ({"snapshot": True} if step == 3 else {})
+        torch.save(checkpoint_of(**core), tmp_path / at(step).file)
     return tmp_path
 
 

@@ -13,7 +13,7 @@ from dd_lightning.cli import main
 from dd_lightning.syncer.folder import Started
 from dd_lightning.syncer.mirror import Mirror
 from dd_lightning.syncer.mirror_store import PART_BYTES
-from dd_lightning.theta import STATE_KEY
+from tests.saved_states import checkpoint_of
 from tests.support.servers import s3_server
 from tests.support.unattended import SETTINGS, Unattended
 from tests.syncer_process import until
@@ -50,7 +50,7 @@ def test_parts_travel_side_by_side_and_each_is_retried_alone(tmp_path):
         (tmp_path / name / "syncer").mkdir(parents=True)
     (tmp_path / "run" / "tape.jsonl").write_text("{}\n")
     checkpoint = tmp_path / "run" / "syncer" / "step-1-1.ckpt"
-    torch.save({STATE_KEY: {"core": {"config": {}}}, "w": torch.rand(PART_BYTES // 2)}, checkpoint)
+    torch.save(checkpoint_of({"w": torch.rand(PART_BYTES // 2)}), checkpoint)
     whole, sent, all_begun = checkpoint.read_bytes(), [], asyncio.Event()
 
     async def before_part(params, **_):

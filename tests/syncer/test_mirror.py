@@ -23,7 +23,7 @@ from dd_lightning.syncer.mirror_seal import (
 from dd_lightning.syncer.mirror_store import Store
 from dd_lightning.syncer.resuming import find_past
 from dd_lightning.syncer.settings import parse
-from dd_lightning.theta import STATE_KEY
+from tests.saved_states import checkpoint_of
 
 pytestmark = pytest.mark.unit
 FIRST = Started("r", 0.0, {"seed": 7}, began_ms=1000, epoch=1)
@@ -45,7 +45,7 @@ class Site:
         (self.empty / "syncer").mkdir(parents=True)
 
     def write(self, merges: int, started: Started = FIRST, older: int = 0, **core) -> str:
-        state = {STATE_KEY: {"core": {"config": {"merges": merges}, "clock": merges, **core}}}
+        state = checkpoint_of(**{"config": {"merges": merges}, "progress": merges, **core})
         torch.save(state, self.run / "syncer" / f"step-1-{merges}.ckpt")
         with open(self.run / "tape.jsonl", "a") as tape:
             tape.write(json.dumps({"event": "note", "t_s": merges, "text": "x" * 50}) + "\n")
@@ -135,7 +135,7 @@ def test_an_earlier_start_and_another_run_write_nothing(site) -> None:
 def test_cuts_outlive_the_disk_and_are_fetched_on_demand(site) -> None:
     cut = [site.run / "syncer" / "cuts" / f"c1.{kind}" for kind in ("ckpt", "json")]
     for path in cut:
-        torch.save({STATE_KEY: {"core": {"config": {}}}}, path)
+        torch.save(checkpoint_of(), path)
     saved = cut[0].read_bytes()
     site.write(1)
     for path in cut:

@@ -14,7 +14,7 @@ from dd_lightning.syncer.folder import RunLock, Started
 from dd_lightning.syncer.mirror import Mirror, MirrorError
 from dd_lightning.syncer.rebuilding import _without_classes
 from dd_lightning.syncer.settings import load_config, parse
-from dd_lightning.theta import STATE_KEY
+from tests.saved_states import checkpoint_of
 
 pytestmark = pytest.mark.unit
 OWN = ["learners=2", "max_steps=100", "algorithm.outer.lr=0.5"]
@@ -25,7 +25,7 @@ def ran(folder: Path, config: dict, given: dict | None = None) -> list[str]:
     RunLock(folder / "syncer").release()
     Started("r", 0.0, given or {}).write(folder / "syncer")
     config = config | {"undecided": ()} if "undecided" in config else config  # a learner has joined
-    torch.save({STATE_KEY: {"core": {"config": config}}}, folder / "syncer" / "step-1-5.ckpt")
+    torch.save(checkpoint_of(config=config), folder / "syncer" / "step-1-5.ckpt")
     (folder / "tape.jsonl").touch()
     return ["--run-dir", str(folder), "--resume"]
 

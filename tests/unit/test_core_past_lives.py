@@ -77,10 +77,10 @@ def test_a_checkpoint_carries_the_past() -> None:
     assert again.state()["past"] == state["past"] and len(state["accounts"]) == 2
 
 
-def test_a_checkpoint_from_before_there_was_a_past_loads() -> None:
+def test_a_closed_account_in_a_checkpoint_is_folded_into_the_past() -> None:
     core = restarted(5)
     state = core.core.state()
-    del state["past"]
+    state["past"] = {}
     old = Account("0", "older", 2, generation=1, odometer=70, ended="dead", closed=True,
                   marks=[70, 70], merged=[30, 0], lost=[40, 70])  # fmt: skip
     state["accounts"].append(old.state())

@@ -74,8 +74,6 @@ def test_positions_come_back_with_a_checkpoint_of_the_syncer(core) -> None:
         a.message for a in again.take() if isinstance(getattr(a, "message", 0), msg.Welcome)
     ]
     assert welcome.data_position == 40
-    older = {key: value for key, value in state.items() if key != "positions"}
-    assert SyncerCore(core.config, run_id="r", epoch=2, restored=older).run.positions.state() == []
 
 
 def test_data_belongs_to_the_slot_whoever_has_it() -> None:

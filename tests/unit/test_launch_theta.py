@@ -14,8 +14,11 @@ from torch import nn
 from dd_lightning.commands import export as command
 from dd_lightning.commands.export_files import lightning_checkpoint
 from dd_lightning.experiment.training.evaluator import Evaluator
+from dd_lightning.stored.checkpoint import STATE_KEY
+from dd_lightning.syncer.parts import find_checkpoint
 from dd_lightning.tasks.text import GPTModule
-from dd_lightning.theta import STATE_KEY, load_parameters, load_theta
+from dd_lightning.theta import load_parameters, load_theta
+from tests.saved_states import checkpoint_of
 
 pytestmark = pytest.mark.unit
 GPT = {"width": 16, "depth": 1, "heads": 2, "max_length": 16}
@@ -50,8 +53,7 @@ def run(trained, tmp_path):
     (tmp_path / "syncer").mkdir()
     path = tmp_path / "syncer" / "step-1-0.ckpt"
     theta = {name: p.detach().clone() for name, p in trained.named_parameters()}
-    tensors = [{"name": name, "kind": "parameter"} for name in theta]
-    torch.save({"state_dict": theta, STATE_KEY: {"layout": {"tensors": tensors}, "core": {}}}, path)
+    torch.save(checkpoint_of(theta), path)
     return path
 
 
@@ -85,7 +87,7 @@ def test_the_evaluator_appends_what_the_task_measures(run, trained):
     file.write_text('{"file": "step-0-0.ckpt", "lo')  # an evaluator was killed in the middle of it
     evaluator = Evaluator(values, run.parents[1])
     evaluator._validation.data.prepare_data()
-    found = evaluator.evaluate(run, initial=True, final=False)
+    found = evaluator.evaluate(find_checkpoint(run.parent), initial=True, final=False)
     (line,) = file.read_text().splitlines()
     assert json.loads(line).items() >= {"event": "evaluation", "t_s": 0.0, **found}.items()
     assert found["file"] == "step-1-0.ckpt" and found["initial"] and not found["final"]

@@ -21,7 +21,7 @@ def test_tokens_merged_are_added_up_once_per_merge(monkeypatch):
     run = RunState(config, "r", 1)
     run.set_layout(build_layout([TensorInfo("a", (3,)), TensorInfo("b", (1,))], config.algorithm))
     assert run.tokens_merged == run.tokens_merged == 0.0
-    run.lineage.restore({}, [8, 0], step=1)
+    run.lineage.restore(run.lineage.state() | {"line_tokens": [[8, 0, 0], [0, 0, 0]]}, step=1)
     run.merges += 1
     assert run.tokens_merged == run.tokens_merged == 6.0
     assert len(sums) == 2

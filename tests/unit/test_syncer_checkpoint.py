@@ -15,11 +15,12 @@ import torch
 from lightning.pytorch import LightningModule
 
 from dd_lightning.protocol.actions import WriteCheckpoint
+from dd_lightning.stored.checkpoint import STATE_KEY
 from dd_lightning.syncer.checkpoints import CheckpointWriter, note_last_cut, remove_unfinished
 from dd_lightning.syncer.folder import RunLock, RunLocked, list_checkpoints, newest_checkpoint
 from dd_lightning.syncer.module import RoundStream, SyncerModule
 from dd_lightning.syncer.run import make_trainer
-from dd_lightning.theta import STATE_KEY, load_parameters, parameters_sha256, read_checkpoint
+from dd_lightning.theta import load_parameters, parameters_sha256, read_checkpoint
 from tests.syncer_jobs import (
     config_of,
     contribution,

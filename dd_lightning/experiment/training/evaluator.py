@@ -15,7 +15,7 @@ import os
 import select
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -36,11 +36,12 @@ from dd_lightning.protocol.messages import Extra
 from dd_lightning.records.quality import EXAMPLES
 from dd_lightning.records.tape import EVALUATIONS, TapeWriter, read_evaluations
 from dd_lightning.settings.masking import mask_output
+from dd_lightning.stored.checkpoint import WholeCheckpoint
 from dd_lightning.syncer.best import kept_if_best
 from dd_lightning.syncer.folder import list_checkpoints
-from dd_lightning.syncer.parts import common_files
-from dd_lightning.syncer.shards.older_runs import is_older
-from dd_lightning.theta import load_theta, put_together, read_checkpoint
+from dd_lightning.syncer.history import read_history
+from dd_lightning.syncer.parts import NEWEST, Choice, find_checkpoint
+from dd_lightning.theta import load_theta, read_whole
 
 log = logging.getLogger(__name__)
 INITIAL = "-0.ckpt"  # how the name of the initial values' checkpoint ends
@@ -62,34 +63,28 @@ def main(config: Path) -> None:
         is_last = _stdin_closes(POLL_S)
         if time.monotonic() < due:
             continue
-        initial = [] if done else _initial_files(folder)
-        files = initial or _newest_files(folder)
-        if not files or files[0] == done:
+        initial = None if done else _initial_choice(folder)
+        try:
+            found = find_checkpoint(folder / "syncer", initial or NEWEST)
+        except (SettingError, FileNotFoundError):
+            continue  # there is none yet
+        if found.path == done:
             continue
         try:
-            evaluator.evaluate(files[0], initial=bool(initial), final=False, others=files[1:])
+            evaluator.evaluate(found, initial=bool(initial), final=False)
         except ValueError:
-            if all(map(Path.exists, files)):
+            if all(map(Path.exists, found.files)):
                 raise
             continue  # removed for newer ones since it was listed
-        done, due = files[0], time.monotonic() + values["evaluate"]["every_s"]
+        done, due = found.path, time.monotonic() + values["evaluate"]["every_s"]
     if list_checkpoints(folder / "syncer"):
-        first, *others = _newest_files(folder) or common_files(folder)  # which says what is missing
-        evaluator.evaluate(first, initial=False, final=True, others=others)
+        evaluator.evaluate(find_checkpoint(folder / "syncer"), initial=False, final=True)
 
 
-def _initial_files(run: Path) -> list[Path]:
-    """Return the checkpoint of the initial values, if there is one."""
-    oldest = list_checkpoints(run / "syncer")[-1:]
-    return [file for file in oldest if file.name.endswith(INITIAL) and not is_older(file)]
-
-
-def _newest_files(run: Path) -> list[Path]:
-    """Return what `put_together` needs of the newest checkpoint, if there is one yet."""
-    try:
-        return common_files(run)
-    except (SettingError, FileNotFoundError):
-        return []
+def _initial_choice(run: Path) -> Choice | None:
+    """Choose the checkpoint of the initial values, if there is a sound one."""
+    oldest = read_history(run / "syncer")[-1:]
+    return next((Choice(names=[info.file]) for info in oldest if info.file.endswith(INITIAL)), None)
 
 
 class Examples(pl.Callback):
@@ -140,18 +135,11 @@ class Evaluator:
             return int(module.count_weights())  # It makes its network only for a Trainer.
         return sum(weight.numel() for weight in module.parameters() if not is_lazy(weight))
 
-    def evaluate(
-        self, checkpoint: Path, initial: bool, final: bool, others: Sequence[Path] = ()
-    ) -> dict[str, Any]:
-        """Append the loss and metrics of one checkpoint to `evaluations.jsonl`; return them.
-
-        Args:
-            others: the parts of the other syncers, if it had several before release 0.9.0.
-        """
-        files = [checkpoint, *others]
-        with kept_if_best(self._folder, files):
-            theta = put_together([read_checkpoint(file) for file in files])
-            return self.evaluate_theta(theta.whole, checkpoint.name, initial, final, theta.extra)
+    def evaluate(self, checkpoint: WholeCheckpoint, initial: bool, final: bool) -> dict[str, Any]:
+        """Append the loss and metrics of one checkpoint to `evaluations.jsonl`; return them."""
+        with kept_if_best(self._folder, checkpoint.path):
+            theta = read_whole(checkpoint)
+            return self.evaluate_theta(theta.whole, theta.path.name, initial, final, theta.extra)
 
     def evaluate_theta(
         self,

@@ -59,14 +59,15 @@ from dd_lightning.records.lightning_logger import check_targets
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.stored.checkpoint import STATE_KEY
 from dd_lightning.syncer.folder import list_checkpoints
-from dd_lightning.syncer.parts import common_files, syncer_folders
+from dd_lightning.syncer.parts import find_checkpoint, syncer_folders
 from dd_lightning.theta import (
-    STATE_KEY,
     SyncerCheckpoint,
     load_theta,
     put_together,
     read_checkpoint,
+    read_whole,
 )
 
 TRIAL_BATCHES = 2  # of the validation before a run, as many as Lightning's sanity check has
@@ -352,7 +353,7 @@ def load_trained(path: Path, run: Path | None = None) -> Trained:
         )
     values = read_stored(folder / CONFIG)
     if path.is_dir() and any(map(list_checkpoints, syncer_folders(path))):
-        theta = put_together([read_checkpoint(file) for file in common_files(path)])
+        theta = read_whole(find_checkpoint(syncer_folders(path)[0]))
         return _loaded(values, theta.path, lambda module: _load_checkpoint(module, theta))
     file = _newest_file(path) if path.is_dir() else path
     return _loaded(values, file, lambda module: _load(module, file, as_scored=path.is_dir()))

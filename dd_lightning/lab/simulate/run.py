@@ -254,6 +254,6 @@ class VirtualHost:
 
     def _evaluate_file(self, file: Path, initial: bool = False, final: bool = False) -> None:
         theta = put_together([read_checkpoint(file)])
-        with kept_if_best(self._folder, [file]):
+        with kept_if_best(self._folder, file):
             self._evaluator.evaluate(theta.whole, file.name, initial, final, extra=theta.extra)
         self._evaluated = file

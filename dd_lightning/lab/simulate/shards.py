@@ -18,11 +18,11 @@ from dd_lightning.lab.simulate.network import Session, VirtualNetwork, VirtualSy
 from dd_lightning.lab.simulate.time import Actor
 from dd_lightning.protocol.layout import syncer_of
 from dd_lightning.protocol.messages import OF_A_FRAGMENT, Attach, BetweenSyncers, Message
+from dd_lightning.stored.checkpoint import PARTS
 from dd_lightning.syncer.fragments import SendQueue
 from dd_lightning.syncer.shards.further import FurtherSyncer
 from dd_lightning.syncer.shards.link import FromShard, Linked, Unlinked
 from dd_lightning.syncer.shards.messages import Order, report_in, wrap
-from dd_lightning.theta import PARTS
 from dd_lightning.transport.frames import Arrival, Disconnected
 from dd_lightning.transport.payload import Encoded
 

@@ -107,8 +107,8 @@ class Lineage:
     def weights(
         self, fragment: int, version: Version, stated: Contents | None, steps: int, own: int
     ) -> Weights:
-        """Measure weights on a version. Unless their learner has `stated` its contents, as files of
-        releases before 0.7.0 do not, each merge counts as much as the newest one."""
+        """Measure weights on a version. Unless their learner has `stated` its contents, each
+        merge counts as much as the newest one."""
         line = self._lines[fragment]
         each = max(1, line.tokens - line.before)
         estimate = max(0, line.tokens + (version[1] - line.newest[1]) * each)
@@ -271,18 +271,10 @@ class Lineage:
             "line_tokens": [[line.tokens, line.before, line.least] for line in self._lines],
         }
 
-    def restore(self, state: Mapping[str, Any], merged: Sequence[int], step: int) -> None:
-        """Go on from the core's state in a checkpoint of this step.
-
-        Checkpoints before 0.6.0 have no lines. In those before 0.7.0, a fragment contains the
-        tokens that the accounts have `merged`.
-        """
-        for fragment, (line, tokens) in enumerate(zip(self._lines, merged, strict=True)):
-            line.tokens = tokens
-            line.before = tokens - tokens // max(1, line.newest[1])
-            if "line_tokens" in state:
-                line.tokens, line.before, line.least = state["line_tokens"][fragment]
-            if "lines" in state:
-                line.newest, line.oldest = map(tuple, state["lines"][fragment])
+    def restore(self, state: Mapping[str, Any], step: int) -> None:
+        """Go on from the core's state in a checkpoint of this step."""
+        for fragment, line in enumerate(self._lines):
+            line.tokens, line.before, line.least = state["line_tokens"][fragment]
+            line.newest, line.oldest = map(tuple, state["lines"][fragment])
             line.shared = line.tokens
             line.step = state["fragment_steps"][fragment] if "fragment_steps" in state else step

@@ -29,6 +29,7 @@ GO_ON = (
     "health",
     "config",
 )
+OF_ONE_FILE = ("cut", "snapshot", "replaced", "is_mixed", "fragment_steps")
 
 
 def rolled_back(
@@ -36,7 +37,6 @@ def rolled_back(
     newest: Mapping[str, Any],
     epoch: int,
     number: int,
-    step: int | None = None,
 ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Return the core's state after the rollback, and the tape's `lost` rows for what it undoes.
 
@@ -46,23 +46,13 @@ def rolled_back(
         target, newest: the core's states in two checkpoints.
         epoch: a start number above all that the run has had.
         number: the number of this rollback.
-        step: the step at which the run goes on; None: that of `target`.
     """
-    state = deepcopy({"past": {}, **target, **{key: newest[key] for key in GO_ON if key in newest}})
-    for mark in (
-        "cut",
-        "snapshot",
-        "replaced",
-        "is_mixed",
-        "fragment_steps",
-        "stopped",
-    ):  # of the older file alone
+    state = deepcopy({**target, **{key: newest[key] for key in GO_ON}})
+    for mark in OF_ONE_FILE:
         state.pop(mark, None)
-    state |= {"epoch": epoch, "finished": [], "plan_done": False}
+    state |= {"epoch": epoch, "finished": [], "plan_done": False, "stopped": False}
     state["records_epoch"] = newest.get("records_epoch", newest["epoch"])
     state |= {"rollbacks": number, "is_rollback": True}
-    if step is not None:
-        state["progress"] = step
     undone = _merged(newest)
     lost = []
     zeros = [0] * len(state["versions"])
@@ -83,7 +73,7 @@ def _merged(state: Mapping[str, Any]) -> Counter[tuple[str, int]]:
     """Return the merged tokens by learner and fragment."""
     merged: Counter[tuple[str, int]] = Counter()
     accounts = [(row["learner"], row) for row in state["accounts"]]
-    for learner, row in (*accounts, *state.get("past", {}).items()):
+    for learner, row in (*accounts, *state["past"].items()):
         for fragment, tokens in enumerate(row["merged"]):
             merged[learner, fragment] += tokens
     return merged

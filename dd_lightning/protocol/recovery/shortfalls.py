@@ -432,10 +432,8 @@ class Shortfalls:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Begin with the core's state in a checkpoint, once the run has taken it over."""
         run = self.run
-        for fragment, step, reached, amount in state.get("gaps", ()):
-            if "line_tokens" not in state:  # 0.6.0 counted merges
-                amount *= run.lineage.contents(fragment).tokens // max(1, run.versions[fragment][1])
+        for fragment, step, reached, amount in state["gaps"]:
             self._lost[fragment] = Gap(step, reached, amount)
         self._recovered = set(range(len(state.get("fragment_steps", ()))))
         self._saved_step = run.progress
-        self._behind = dict(state.get("slots_behind", ()))
+        self._behind = dict(state["slots_behind"])

@@ -90,9 +90,9 @@ class LossWatch:
 
     def restore(self, state: dict[str, Any]) -> None:
         """Continue from `state()`."""
-        self._first = state.get("first")
-        self._curves |= {name: _Curve(**row) for name, row in state.get("curves", {}).items()}
-        self.declare(state.get(RUINED, ""))
+        self._first = state["first"]
+        self._curves |= {name: _Curve(**row) for name, row in state["curves"].items()}
+        self.declare(state[RUINED])
 
     def declare(self, ruined: str) -> None:
         """Declare the run ruined for this reason.

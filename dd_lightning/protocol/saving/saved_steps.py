@@ -1,4 +1,4 @@
-"""Reads from a checkpoint's state of which step its weights are, and where they fall short of it.
+"""Reads from a checkpoint's state where its weights fall short of its step.
 
 `export`, `rollback` and a resume tell the user that. This file needs no torch.
 """
@@ -15,11 +15,6 @@ def flaws(state: Mapping[str, Any]) -> list[str]:
     if state.get("is_mixed"):
         steps = sorted({*state.get("fragment_steps", ())}) or "before and after an outage"
         said.append(f"it was saved during a recovery, so its fragments are of the steps {steps}")
-    for step, reached in sorted({(gap[1], gap[2]) for gap in state.get("gaps", ())}):
+    for step, reached in sorted({(gap[1], gap[2]) for gap in state["gaps"]}):
         said.append(f"some or all of its fragments lack the steps from {step} to {reached}")
     return said
-
-
-def step_of(core: Mapping[str, Any]) -> int:
-    """Return the run's step from the core's state in a checkpoint of any release."""
-    return int(next((core[name] for name in ("progress", "furthest", "clock") if name in core), 0))

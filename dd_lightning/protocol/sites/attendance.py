@@ -287,9 +287,9 @@ class Attendance:
         return {"absences": absences, "had_key": sorted(self._had_key)}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from `state()`, which is empty before checkpoint format 8."""
-        self._had_key |= dict.fromkeys(state.get("had_key", ()))
-        for name, (kind, reason) in state.get("absences", {}).items():
+        """Go on from `state()`."""
+        self._had_key |= dict.fromkeys(state["had_key"])
+        for name, (kind, reason) in state["absences"].items():
             self._absences[name] = Absence(kind, reason)
             if kind == REVOKED:
                 self.run.exits.revoked.add(name)

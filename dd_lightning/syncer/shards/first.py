@@ -145,7 +145,7 @@ class Shards:
         self._count = run.config.part[1]
         self._saved_parts: list[str] = restored.state["core"]["parts"] if restored else []
         self._uses_held = restored is not None and restored.state.get("held") is not None
-        self._guard: said.GuardHistory = restored.state.get("guard", {}) if restored else {}
+        self._guard: said.GuardHistory = restored.state["guard"] if restored else {}
         self._is_set_up = restored is not None
         self._writing: list[list[str]] = []  # the parts of each checkpoint in flight
         self._merging: defaultdict[int, deque[Merge]] = defaultdict(deque)  # by fragment

@@ -32,6 +32,7 @@ from dd_lightning.protocol.messages import (
     Query,
     Refused,
 )
+from dd_lightning.stored.checkpoint import PARTS
 from dd_lightning.syncer.folder import RunLock, Started
 from dd_lightning.syncer.mirror_seal import code_in
 from dd_lightning.syncer.module import SyncerModule
@@ -42,7 +43,6 @@ from dd_lightning.syncer.settings import SyncerSettings
 from dd_lightning.syncer.shards import messages as said
 from dd_lightning.syncer.shards.link import PIECE_BYTES
 from dd_lightning.syncer.shards.store import Store
-from dd_lightning.theta import PARTS
 from dd_lightning.transport.frames import Arrival, Disconnected
 from dd_lightning.transport.keys import SYNCER
 from dd_lightning.version import __version__

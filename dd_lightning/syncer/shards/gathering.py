@@ -30,12 +30,12 @@ from typing import Any
 from dd_lightning.crash_points import reach
 from dd_lightning.files import replacing, sync_folder
 from dd_lightning.protocol.actions import WriteCheckpoint
+from dd_lightning.stored.checkpoint import PARTS
 from dd_lightning.syncer.checkpoints import CheckpointWriter, PartError
 from dd_lightning.syncer.folder import Disk
 from dd_lightning.syncer.history import CheckpointInfo, own_parts, part_names
 from dd_lightning.syncer.shards.link import Link
 from dd_lightning.syncer.shards.messages import PartWritten
-from dd_lightning.theta import PARTS
 from dd_lightning.transport.addresses import part_folder, whole_run
 
 log = logging.getLogger(__name__)

@@ -23,7 +23,7 @@ from dd_lightning.protocol.messages import (
     Count,
     Version,
 )
-from dd_lightning.theta import PART_NAME
+from dd_lightning.stored.checkpoint import PART_NAME
 
 PartName = Annotated[str, msgspec.Meta(pattern=rf"\A{PART_NAME}\Z")]
 GuardHistory = dict[int, dict[str, Any]]  # by fragment, as in `Guard.state_dict`

@@ -24,6 +24,7 @@ from dd_lightning.files import copy_atomically
 from dd_lightning.protocol.actions import WriteCheckpoint
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.messages import OF_A_FRAGMENT, Contributed, Contribution, Initial
+from dd_lightning.stored.checkpoint import PARTS
 from dd_lightning.syncer.checkpoints import BackgroundCheckpointIO
 from dd_lightning.syncer.fragments import StoredFragments
 from dd_lightning.syncer.history import own_parts
@@ -32,7 +33,7 @@ from dd_lightning.syncer.run import LOOK_S, SLOW_DISK, make_trainer
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.settings import SyncerSettings
 from dd_lightning.syncer.shards import messages as said
-from dd_lightning.theta import PARTS, read_checkpoint
+from dd_lightning.theta import read_checkpoint
 from dd_lightning.transport.addresses import part_folder, whole_run
 from dd_lightning.transport.frames import Arrival
 from dd_lightning.transport.payload import PayloadError, encode_values

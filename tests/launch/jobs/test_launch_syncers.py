@@ -14,7 +14,10 @@ import torch
 from dd_lightning.cli import main
 from dd_lightning.records import read_tape
 from dd_lightning.syncer.history import read_history
-from dd_lightning.syncer.parts import common_files, syncer_folders, with_parts
+from dd_lightning.syncer.parts import (
+    find_checkpoint,
+    syncer_folders,
+)
 from dd_lightning.theta import read_checkpoint
 from dd_lightning.transport.addresses import Ports, free_pair
 from tests.integration.test_cluster_runs import RUN_S, Launched
@@ -67,7 +70,7 @@ def check_the_end(run, steps):
     assert newest_step(run) == steps
     assert main(["export", str(run), "--format=state_dict", f"--out={run}/model.pt"]) == 0
     exported = torch.load(run / "model.pt")
-    for file in with_parts(common_files(run)[0]):
+    for file in find_checkpoint(syncer_folders(run)[0]).files:
         part = read_checkpoint(file).whole
         assert part
         for tensor in part.values():

@@ -12,9 +12,10 @@ H, ROUND = 10, 100  # steps between two merges, and a large site's tokens in the
 
 
 def restored():
-    """The second start of a syncer, from a checkpoint of 0.6.0 with five merges."""
+    """The second start of a syncer, from a checkpoint with five merges."""
     lineage = Lineage(2, H, [(1, 5)])
-    lineage.restore({"lines": [[[1, 5], [1, 4]]]}, [5 * ROUND], 5 * H)
+    state = {"lines": [[[1, 5], [1, 4]]], "line_tokens": [[5 * ROUND, 4 * ROUND, 0]]}
+    lineage.restore(state, 5 * H)
     return lineage
 
 

@@ -1,7 +1,6 @@
 """What `status`, its exit code and `/metrics` say of each state of a site, also after a resume."""
 
 import contextlib
-import json
 import re
 import socket
 import threading
@@ -12,7 +11,6 @@ from dd_lightning.cli import main
 from dd_lightning.launch.sites.uplink import Uplink
 from dd_lightning.protocol.messages import Join, TensorInfo
 from dd_lightning.records.site_reports import UNREACHED, SiteReport
-from dd_lightning.syncer.site_news import sizes_on_tape
 from dd_lightning.transport import rendezvous
 from dd_lightning.transport.addresses import free_pair, parse_address
 from dd_lightning.transport.keys import load_dial_keys, new_keys
@@ -142,12 +140,3 @@ def test_every_state_of_a_site_before_and_after_a_resume(tmp_path, capsys):
         with socket.create_connection(("127.0.0.1", parse_address(run.syncer.address).port)) as old:
             old.sendall(rendezvous._GET_KEYS)  # it does not say its protocol
             until(lambda: "an unknown protocol" in str(status_of(run.folder)["refused"]))
-
-
-def test_a_run_from_before_sizes_were_saved_takes_them_from_its_event_log(tmp_path):
-    row = {"event": "learner_stats", "t_s": 20.0, "learner": "large", "generation": 0, "step": 40}
-    row |= {"odometer": 4000}
-    row |= {"seconds_stepping": 20.0, "step_seconds_p50": 0.5}
-    rows = [row, row | {"odometer": 0}, row | {"learner": "replaced"}]
-    (tmp_path / "tape.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in rows))
-    assert sizes_on_tape(tmp_path, {"large": 1}) == [(1, "large", 100, 200, 0)]

@@ -5,18 +5,18 @@
 
 import shutil
 
+import msgspec
 import pytest
 import torch
 
 from dd_lightning.cli import main
-from dd_lightning.commands.export import find_checkpoints
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.syncer_core import SyncerCore
+from dd_lightning.stored.checkpoint import STATE_KEY
+from dd_lightning.stored.several_syncers import SavedStep, common_checkpoint, convert
+from dd_lightning.syncer.folder import list_checkpoints
 from dd_lightning.syncer.history import read_core, read_history
-from dd_lightning.syncer.parts import with_parts
-from dd_lightning.syncer.shards.migration import migrate
-from dd_lightning.syncer.shards.older_runs import SavedStep, common_checkpoint
-from dd_lightning.theta import STATE_KEY
+from dd_lightning.syncer.parts import Choice, find_checkpoint
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit
@@ -32,7 +32,10 @@ def save(run, index, *steps, tokens_a_step=10, **more):
     """Write what syncer `index` had of a run: every second row of each table by fragment."""
     folder = run / f"shard-{index}-of-2" / "syncer"
     folder.mkdir(parents=True, exist_ok=True)
-    state = scripted().state()
+    run_state = scripted().run
+    state = run_state.state()
+    layout = msgspec.to_builtins(run_state.layout)
+    layout["fragments"] = layout["fragments"][index::2]
     state["config"]["shard"] = f"{index}/2"
     state["contains"], state["lines"] = state["contains"][index::2], state["lines"][index::2]
     for account in state["accounts"]:
@@ -43,14 +46,19 @@ def save(run, index, *steps, tokens_a_step=10, **more):
         core = state | {"progress": step, "merges": step, "step_tolerance": 0}
         core |= {"versions": [[1, step]] * own, "line_tokens": [[tokens, tokens, 0]] * own}
         core |= {"tokens_merged": tokens, **more}
-        torch.save({"state_dict": {}, STATE_KEY: {"core": core}}, folder / f"step-1-{step}.ckpt")
+        saved = {"format": 8, "core": core, "layout": layout}
+        torch.save({"state_dict": {}, STATE_KEY: saved}, folder / f"step-1-{step}.ckpt")
 
 
 def newest(run):
     """Return the merges of each fragment in the checkpoint that the run goes on from."""
-    (file,) = find_checkpoints(run)
-    assert all(part.exists() for part in with_parts(file))
-    return [number for _, number in read_core(file)["versions"]]
+    found = find_checkpoint(run / FIRST)
+    assert found.core == read_core(found.path) and all(part.exists() for part in found.parts)
+    return [number for _, number in found.core["versions"]]
+
+
+def resume(run, epoch):
+    return convert(list_checkpoints(run / FIRST)[0], epoch)
 
 
 @pytest.fixture
@@ -61,17 +69,17 @@ def run(tmp_path):
 
 
 def test_a_resume_goes_on_from_the_common_step_and_keeps_the_rest(run):
-    said = migrate(run / FIRST, 2, None, None)
+    said = resume(run, 2)
     assert "of step 64" in said and "different" not in said
     assert set(newest(run)) == {64} and len(read_history(run / FIRST)) == 5 + 1
-    assert migrate(run / FIRST, 3, None, None) == ""
+    assert resume(run, 3) == ""
 
 
 def test_parts_that_hold_different_training_are_named_and_a_sick_learner_stays_out(run):
     sick = {"0": {"in_a_row": 3, "kept_out": "its updates explode"}}
     save(run, 1, 128, tokens_a_step=5, health=sick)
-    assert "different training: 1,280, 640 tokens" in migrate(run / FIRST, 2, None, None)
-    restored = read_core(find_checkpoints(run)[0])
+    assert "different training: 1,280, 640 tokens" in resume(run, 2)
+    restored = find_checkpoint(run / FIRST).core
     core = SyncerCore(scripted().config, run_id="r", epoch=3, restored=restored)
     assert [core.run.lineage.contents(fragment).tokens for fragment in (0, 1)] == [1280, 640]
     assert core.state()["health"]["0"]["kept_out"]
@@ -80,7 +88,7 @@ def test_parts_that_hold_different_training_are_named_and_a_sick_learner_stays_o
 def test_a_part_on_another_machine_is_asked_for(run):
     shutil.rmtree(run / "shard-1-of-2")
     with pytest.raises(SettingError, match=r"shard-1-of-2 has no checkpoint.*Copy that folder"):
-        migrate(run / FIRST, 2, None, None)
+        resume(run, 2)
 
 
 @pytest.mark.parametrize(
@@ -97,17 +105,21 @@ def test_a_part_on_another_machine_is_asked_for(run):
 @pytest.mark.parametrize("was_resumed", [False, True])
 def test_a_rollback_is_of_one_step_or_is_refused(run, words, merges, was_resumed):
     if was_resumed:
-        migrate(run / FIRST, 2, None, None)
+        resume(run, 2)
     before = read_history(run / FIRST)
     assert main(["rollback", str(run), *words.split()]) == (0 if merges else 2)
     assert newest(run)[:2] == merges if merges else read_history(run / FIRST) == before
 
 
 def test_so_is_an_export(run):
-    assert [one.name for one in find_checkpoints(run)] == ["step-1-64.ckpt"] * 2
-    assert find_checkpoints(run, allow_mixed=True)[1].name == "step-1-70.ckpt"
+    before = sorted(run.rglob("*"))
+    found = find_checkpoint(run / FIRST)
+    assert [file.name for file in found.files] == ["step-1-64.ckpt"] * 2
+    assert "their own newest are of the steps [128, 70]" in found.doubts[0]
+    assert find_checkpoint(run / FIRST, Choice(allows_mixed=True)).parts[0].name == "step-1-70.ckpt"
+    assert sorted(run.rglob("*")) == before
     with pytest.raises(SettingError, match="no trained checkpoint of a common step"):
-        find_checkpoints(run, step=40)
+        find_checkpoint(run / FIRST, Choice(step=40))
 
 
 @pytest.mark.parametrize(
