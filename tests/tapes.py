@@ -10,6 +10,7 @@ from typing import Any
 import jsonschema
 
 from dd_lightning.records.tape import FIELDS
+from dd_lightning.stored.event_log import ledgers_at_starts, migrate_row
 
 SCHEMA = json.loads((Path(__file__).parent / "schema" / "summary.schema.json").read_text())
 DIGEST = "ab" * 32
@@ -30,7 +31,11 @@ class Tape:
     def add(self, event: str, t_s: float, **fields: Any) -> None:
         missing = set(FIELDS[event]) - set(fields)
         assert not missing, f"{event} lacks {missing}"
-        self.events.append({"event": event, "t_s": t_s, **fields})
+        row = {"event": event, "t_s": t_s, **fields}
+        self.events.append(row)
+        if event == "syncer_start":  # the fields that a syncer would add
+            row.setdefault("ledgers", ledgers_at_starts(self.events)[row["epoch"], t_s])
+        row |= migrate_row(row, None, None)
 
     def start(self, learners: int, elements: list[int], **config: Any) -> None:
         config = {"mode": "processes", "learners": learners, "task": {"name": "text"}, **config}

@@ -202,7 +202,7 @@ def muon(
             optimizer.share_among(ddp.process_group, averaged)
     earlier = [
         [chosen, *(group["params"] for group in _adamw_groups(module, chosen))]
-        for chosen in _earlier_choices(module)
+        for chosen in _other_choices(module)
     ]
     optimizer.register_load_state_dict_pre_hook(functools.partial(_regroup_as_saved, earlier))
     return optimizer
@@ -218,8 +218,8 @@ def _adamw_groups(module: nn.Module, matrices: Iterable[nn.Parameter]) -> list[d
     return [group for group in groups if group["params"]] or groups[:1]
 
 
-def _earlier_choices(module: nn.Module) -> Iterator[list[nn.Parameter]]:
-    """Yield Muon's matrices as `muon` of 0.2, `muon` of 0.1 and the tasks of 0.2 chose them."""
+def _other_choices(module: nn.Module) -> Iterator[list[nn.Parameter]]:
+    """Yield the other choices of Muon's matrices with which a checkpoint may have been saved."""
     trained = {canonical_name(n): p for n, p in module.named_parameters() if p.requires_grad}
     by_name = {name for name in trained if re.search(DEFAULT_AVERAGE_PATTERN, name)}
     for heads in (head_names(module, by_order=True), by_name):
@@ -232,7 +232,7 @@ def _earlier_choices(module: nn.Module) -> Iterator[list[nn.Parameter]]:
 def _regroup_as_saved(
     earlier: list[list[list[nn.Parameter]]], optimizer: Optimizer, saved: dict[str, Any]
 ) -> None:
-    """A checkpoint of an earlier version goes on with the groups that it has."""
+    """A checkpoint goes on with the groups that it has."""
     if _fits([group["params"] for group in optimizer.param_groups], saved):
         return
     if groups := next((one for one in earlier if _fits(one, saved)), None):

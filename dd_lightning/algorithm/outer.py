@@ -168,11 +168,8 @@ def measure_step(
     return float(gradient @ momentum) / (length * before), step / length
 
 
-def check_outer(
-    settings: Mapping[str, Any] | None = None, *, spec: Mapping[str, Any] | None = None
-) -> None:
+def check_outer(settings: Mapping[str, Any]) -> None:
     """Raise the ValueError of `build_outer_optimizer`, before there are any parameters."""
-    settings = settings or spec or {}  # `spec`: its earlier name
     if "_target_" in settings:
         import torch
 

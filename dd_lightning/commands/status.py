@@ -30,6 +30,7 @@ from dd_lightning.files import local_path
 from dd_lightning.records.live import plain_line, render
 from dd_lightning.records.overview import ENDED, TimeLeft, overview
 from dd_lightning.records.tape import SUMMARY, clean
+from dd_lightning.stored.event_log import migrate_status
 from dd_lightning.transport.addresses import each_syncer, locate, parse_address
 from dd_lightning.transport.keys import OF_ITS_USER, OPERATOR, key_file, load_dial_keys
 from dd_lightning.transport.learner_channel import Declined, OperatorChannel
@@ -179,7 +180,7 @@ def _ending(target: str) -> str:
     if status.get("state") not in ENDED:
         return ""
     folder = shlex.quote(target)
-    step = status.get("progress", status["run_clock"])  # absent before 0.3.0
+    step = migrate_status(status)["progress"]
     advice = f"For its results: dd-lightning report {folder}"
     if status["state"] != "finished":
         advice = f"A resume continues it. {advice}"

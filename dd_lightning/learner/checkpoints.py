@@ -31,20 +31,18 @@ from dd_lightning.checksums import is_sound
 from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL, naming_errors, remove_partials, replacing, sync_folder
 from dd_lightning.learner.errors import CheckpointRefused
+from dd_lightning.stored.learner_state import STATE_VERSION, migrate_learner_state
 
 log = logging.getLogger(__name__)
 META = "meta.pt"  # Lightning's: all but weights and optimizer state
 TABLE = ".metadata"  # torch's: where each shard lies
 SHARDS = "shards-"  # begins the name of the folder into which one save has written
 OF_A_SAVE = re.compile(rf"{SHARDS}[0-9a-f]{{12}}|__\d+_\d+\.distcp")  # the second is torch's name
-UNFINISHED = re.compile(rf".+\.ckpt\.[0-9a-f]{{1,8}}{re.escape(PARTIAL)}")  # up to 0.9.0, a pid
+UNFINISHED = re.compile(rf".+\.ckpt\.[0-9a-f]{{1,8}}{re.escape(PARTIAL)}")
 BEFORE_ZIP = b"\x80\x02\x8a\x0a"  # begins a file in torch's first format, which has no checksums
 CHECKPOINT_KEY = "decoupled_diloco"
 ALL_LOADED = "_CheckpointConnector.resume_end"  # Lightning's barrier: all but the random states
 RNG_OF_RANKS = "rng_of_ranks"  # random states of the ranks after the first
-# 5 has no `order` and does not describe its loader, 4 has no `continued_at`,
-# 3 has no `peak_rate`, 2 has no kept work in a cut, and 1 has a fixed `start_step`, no `first_step`
-STATE_VERSION = 6
 ORDER = "order"  # the random states from which the order of the present pass was drawn
 DATA_BEGINS_ANEW = (
     "after a restart, its data begins again at the first batch, unless your own code restores "
@@ -376,6 +374,7 @@ def take_out(checkpoint: dict[str, Any], learner: str) -> dict[str, Any]:
             f"the checkpoint's learner state has version {state['version']}, this dd_lightning "
             f"reads up to {STATE_VERSION}: resume with the version that wrote it."
         )
+    state = migrate_learner_state(state)
     if state and state.get("learner") != learner:
         warnings.warn(
             f"the checkpoint was written by learner {state.get('learner')!r} and is loaded by "

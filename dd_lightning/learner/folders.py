@@ -27,12 +27,12 @@ from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.data.slots import ask_run
 from dd_lightning.learner.errors import CheckpointRefused
 from dd_lightning.learner.options import Options
+from dd_lightning.stored.learner_state import migrate_mark
 
 log = logging.getLogger(__name__)
 
 MARKS = ".learners"  # NAME.txt for a file, and .txt for the folder itself
-HEADER = "mark 2, checksum "  # begins its first line, which the marks up to 0.9.0 lack
-OLD_MARK = "learner.txt"  # of a folder, up to 0.5.0
+HEADER = "mark 2, checksum "  # begins its first line
 LAST = "last.ckpt"  # in a folder of checkpoints, its owner writes it without a mark
 MOST_RUNS = 16  # in a mark; an earlier run may be resumed after a new one was started by mistake
 MOST_NAMED = 4  # paths in a learner's first lines
@@ -297,17 +297,9 @@ def _mark(folder: Path, name: str) -> Path:
 
 def _read(folder: Path, name: str) -> Runs:
     """Read a mark. Each line has a run's id and its writers, with tabs between them."""
-    text = _verified(_mark(folder, name))
-    if not text and not name:
-        with contextlib.suppress(OSError, UnicodeError):
-            text = (folder / OLD_MARK).read_text()
-    if "\n" in text or not text:
-        lines = (line.split("\t") for line in text.splitlines())
-        return {run: writers for run, *writers in lines if writers}
-    others = [
-        subfolder.name for subfolder in folder.glob("learner-*") if (subfolder / name).exists()
-    ]
-    return {"": list(dict.fromkeys([f"learner-{folder_name(text)}", *others]))}  # as 0.5.0 wrote it
+    text = migrate_mark(_verified(_mark(folder, name)), folder, name, folder_name)
+    lines = (line.split("\t") for line in text.splitlines())
+    return {run: writers for run, *writers in lines if writers}
 
 
 def _verified(mark: Path) -> str:

@@ -21,7 +21,7 @@ from dd_lightning.algorithm.fragments import join_rows
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import OutageError
 from dd_lightning.learner.attachment import Attachment
-from dd_lightning.learner.checkpoints import STATE_VERSION, rng_states
+from dd_lightning.learner.checkpoints import rng_states
 from dd_lightning.learner.comm import Delivery
 from dd_lightning.learner.counting import StepClock
 from dd_lightning.learner.errors import CannotTakePart
@@ -34,6 +34,7 @@ from dd_lightning.protocol.learner_core import NOTHING_HELD, JoinState, LearnerC
 from dd_lightning.protocol.learner_link import ATTACHED
 from dd_lightning.protocol.messages import Checkpointed, Fragment, Released, SendInitial, Welcome
 from dd_lightning.scheduler import UNSENT
+from dd_lightning.stored.learner_state import STATE_VERSION
 
 log = logging.getLogger(__name__)
 

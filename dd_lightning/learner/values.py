@@ -544,7 +544,7 @@ class ModelValues:
                 )
 
     def keep_queues(self, names: Collection[str]) -> None:
-        """The run has taken these buffers for queues, perhaps in an earlier version."""
+        """The run has taken these buffers for queues, perhaps before this process joined."""
         self.left |= dict.fromkeys(self.buffers.intersection(names), Why.QUEUE)
 
 

@@ -92,10 +92,10 @@ def restore_cut(
     for state, row in zip(core.fragments, record["fragments"], strict=True):
         state.version, state.closed = moved(row["version"]), moved(row["closed"])
         state.steps, state.tokens, state.reload = row["steps"], row["tokens"], row["reload"]
-        state.base, state.anchor, state.owed = row["base"], row["anchor"], row.get("owed")
+        state.base, state.anchor, state.owed = row["base"], row["anchor"], row["owed"]
         state.merged_round = None if row["settled"] is None else moved(row["settled"])
-        state.has_kept = row.get("has_kept", False)  # absent before 0.4.0, as "bits"
-        state.contents = row.get("contents") and Contents(*row["contents"])  # absent before 0.7.0
+        state.has_kept = row["has_kept"]
+        state.contents = row["contents"] and Contents(*row["contents"])
         awaited = row["awaited"]
         state.awaited = None if awaited is None else (moved(awaited[0]), awaited[1])
         state.last_sent = None
@@ -106,7 +106,7 @@ def restore_cut(
                 epoch=epoch,
                 round=number,
                 base=moved(found["base"]),
-                bits=found.get("bits", 0),
+                bits=found["bits"],
                 **{name: found[name] for name in PLAIN},
             )
             state.last_sent = Contribution(

@@ -294,7 +294,6 @@ def run_status(
         "run_id": run.run_id,
         "shard": run.config.shard,
         "other_shards": list(run.config.other_shards),
-        "first_run": "",  # unused since 0.9.0
         "epoch": run.epoch,
         "run_clock": run.clock.value,
         "progress": run.progress,

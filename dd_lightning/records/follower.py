@@ -61,7 +61,7 @@ class Follower(Generic[State]):
             number = number + 1
             event = parse_event(line, self._tape, number)
             self.position = Position(offset, number, len(line), zlib.crc32(line))
-            yield without_secrets(event)  # tapes up to 0.3.0 were written unmasked
+            yield without_secrets(event)  # by today's rules, whichever have masked it before
 
     def save(self) -> None:
         """Save the state, if enough was read since the last time and the disk takes it."""

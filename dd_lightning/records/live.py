@@ -320,10 +320,8 @@ def duration(seconds: float) -> str:
 
 
 def _sent(status: Mapping[str, Any]) -> str:
-    """Bytes that learners have sent and received. A status of 0.4.0 has only each learner's."""
-    learners = [one or {} for one in (status.get("learners") or {}).values()]
-    up, down = (
-        status.get(name) or (sum(one.get(name) or 0 for one in learners) if learners else None)
-        for name in ("bytes_up", "bytes_down")
+    """Bytes that learners have sent and received."""
+    return _fill(
+        "up {up:size}, down {down:size}",
+        {"up": status.get("bytes_up"), "down": status.get("bytes_down")},
     )
-    return _fill("up {up:size}, down {down:size}", {"up": up, "down": down})

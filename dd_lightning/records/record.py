@@ -25,7 +25,7 @@ class RunRecord(Observer):
     """What is kept of a run's tape. It grows neither with rounds nor with forgotten learners."""
 
     def __init__(self) -> None:
-        self.reader = RunReader(keeps_merges=False)
+        self.reader = RunReader()
         self.series = Series()
         self.last_s = 0.0
         self.end: Event | None = None  # the `run_end` row, unless the run was resumed after it
@@ -49,8 +49,7 @@ class RunRecord(Observer):
         self.checkpoints[event["file"]] = event["t_s"], event["tokens_merged"]
 
     def on_rollback(self, event: Event) -> None:
-        if "file" in event:  # the checkpoint that it has written; tapes before format 7 lack it
-            self.on_checkpoint(event)
+        self.on_checkpoint(event)  # the one that it has written
 
     def on_evaluation(self, event: Event) -> None:
         self.evaluated.add(occasion_of(event))

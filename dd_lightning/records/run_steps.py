@@ -49,8 +49,7 @@ class RunSteps(Observer):
         return 0.0 if event.get("initial") else event.get("tokens_merged", self._tokens_merged)
 
     def on_learner_stats(self, event: Event) -> None:
-        # Tapes of 0.3 and earlier have only each learner's own count.
-        self._reach(event, event.get("progress", event.get("position") or event["step"]))
+        self._reach(event, event["progress"])
 
     def on_merge(self, event: Event) -> None:
         self._reach(event, event.get("progress", 0))

@@ -16,13 +16,12 @@ from typing import Any
 from dd_lightning.errors import SettingError
 from dd_lightning.records.follower import Follower
 from dd_lightning.records.record import RunRecord
-from dd_lightning.records.summary import RunReader
 from dd_lightning.records.tape import (
     TAPE,
     TapeWriter,
-    read_events,
 )
 from dd_lightning.records.tape_parts import TapeError
+from dd_lightning.stored.event_log import migrate_summary
 
 log = logging.getLogger(__name__)
 STATE = "syncer/summary_state.json"
@@ -59,14 +58,17 @@ def read_record(run_dir: Path) -> RunRecord:
 def read_results(run_dir: Path) -> RunRecord:
     """Like `read_record`, with the evaluations of a run that has not ended yet."""
     record = read_record(run_dir)
-    if not (record.reader.tokens.is_exact or record.reader.has_all_ledgers):
-        record.reader = RunReader()  # a tape before format 5, which was rolled back a long way
-        for event in read_events(run_dir):
-            record.reader.feed(event)
     if not record.evaluated:
         for event in record.new_evaluations(run_dir):
             record.feed(event)
     return record
+
+
+def summary_of(run_dir: Path, record: RunRecord) -> dict[str, Any]:
+    """Return the summary of the run in a folder, given what `read_results` returns for it."""
+    return migrate_summary(
+        record.reader.summary(), run_dir, lambda other: read_results(other).reader.summary()
+    )
 
 
 class RunningSummary:

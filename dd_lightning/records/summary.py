@@ -114,16 +114,12 @@ class Rounds(Observer):
 
 @savable
 class RunReader(Observer):
-    """Reads a tape for the summary.
+    """Reads a tape for the summary."""
 
-    Args:
-        keeps_merges: see `Tokens`.
-    """
-
-    def __init__(self, keeps_merges: bool = True) -> None:
+    def __init__(self) -> None:
         self.config: dict[str, Any] = {}
         self.status = "failed"  # unless the tape says how the run ended
-        self.rounds, self.tokens, self.lives = Rounds(), Tokens(keeps_merges), Lives()
+        self.rounds, self.tokens, self.lives = Rounds(), Tokens(), Lives()
         self.incidents = Incidents()
         self._seed = 0
         self._versions: dict[str, str] = {}  # of packages
@@ -185,11 +181,6 @@ class RunReader(Observer):
             self._initial_loss = finite(event["loss"])
         elif age(event) >= age(self._evaluation):
             self._evaluation = event
-
-    @property
-    def has_all_ledgers(self) -> bool:
-        """Whether the syncer has closed the account of every learner."""
-        return all(map(self.tokens.has_ledger, self.lives.learners))
 
     def summary(self) -> dict[str, Any]:
         """The summary of the events so far."""

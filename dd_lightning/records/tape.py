@@ -28,6 +28,7 @@ from dd_lightning.files import naming_errors, replacing, sync_folder
 from dd_lightning.records import tape_parts
 from dd_lightning.records.tape_parts import TapeError
 from dd_lightning.settings.masking import mask, mask_text
+from dd_lightning.stored.event_log import SCHEMA, migrate_row
 
 # Files in the folder of a run
 TAPE = "tape.jsonl"
@@ -37,7 +38,6 @@ PAGE = "report.html"
 FIGURES = "figures"  # a folder
 LATER_SYNCER = re.compile(r"shard-[1-9]\d*-of-\d+")  # its folder has a tape, but is no run
 
-SCHEMA = 8  # version of the tape's format; a newer one is refused
 MOST_WAITING_BYTES = 16 << 20  # of events in memory while the disk is full: hours of a run
 PART_BYTES = 16 << 20  # of rows in a compressed part
 RECENT_BYTES = 4 << 20  # of the newest rows, which are never compressed
@@ -325,7 +325,8 @@ def read_recent(path: Path) -> Iterator[dict[str, Any]]:
     lines = tape_parts.read_lines(path, begin)
     if begin > offsets.start:
         next(lines)  # it lacks its beginning
-    yield from filter(None, map(_sound_event, lines))
+    for row in filter(None, map(_sound_event, lines)):
+        yield migrate_row(row, path, _stored_rows)
 
 
 def parse_event(line: bytes, path: str | os.PathLike[str], number: int) -> dict[str, Any]:
@@ -338,7 +339,11 @@ def parse_event(line: bytes, path: str | os.PathLike[str], number: int) -> dict[
             f"{path} has event log schema {record['schema']}; this version reads up to {SCHEMA}. "
             "Read it with the dd_lightning that wrote it."
         )
-    return record
+    return migrate_row(record, Path(path), _stored_rows)
+
+
+def _stored_rows(path: Path) -> Iterator[dict[str, Any]]:
+    return filter(None, map(_sound_event, tape_parts.read_lines(path)))
 
 
 def last_second(path: str | os.PathLike[str]) -> float:
@@ -382,7 +387,7 @@ def read_events(folder: Path) -> Iterator[Event]:
     evaluated = False
     for event in read_tape(folder / TAPE):
         evaluated = evaluated or event["event"] == "evaluation"
-        yield without_secrets(event)  # tapes up to 0.3.0 were written unmasked
+        yield without_secrets(event)  # by today's rules, whichever have masked it before
     if not evaluated:
         yield from read_evaluations(folder)
 

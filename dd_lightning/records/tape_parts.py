@@ -29,9 +29,9 @@ import msgspec
 from dd_lightning.checksums import sealed, unsealed
 from dd_lightning.errors import SettingError
 from dd_lightning.files import copy_atomically, sync_folder, write_atomically
+from dd_lightning.stored.event_log import FIRST_COMPRESSED
 
 log = logging.getLogger(__name__)
-SINCE_SCHEMA = 5  # a header says at least this, so that older releases refuse the tape
 PART_NAME = r"\d{15}-[0-9a-f]{8}\.jsonl\.gz"
 _HEADER = re.compile(rb'\{"event":"run","offset":(\d+),')
 
@@ -82,7 +82,7 @@ def read_header(file: IO[bytes]) -> Header:
 def make_header(first_line: bytes, offset: int) -> bytes:
     """Return the header for `offset`, given the tape's `run` row or an earlier header."""
     row = parse_row(first_line) or {}
-    own = {"event": "run", "offset": offset, "schema": max(SINCE_SCHEMA, row.get("schema", 0))}
+    own = {"event": "run", "offset": offset, "schema": max(FIRST_COMPRESSED, row.get("schema", 0))}
     # The first `own` puts its keys in front, where `_HEADER` looks, and the second sets the values.
     return sealed(json.dumps(own | row | own, separators=(",", ":")).encode()) + b"\n"
 

@@ -15,8 +15,7 @@ from dd_lightning.records.tape import Event, Observer
 Round = tuple[int, int]  # epoch of the syncer, number of the round
 TOKEN_KINDS = ("processed", "merged", "lost", "pending")
 Ledger = list[dict[str, int]]  # for each fragment the number of tokens of each kind
-MOST_MERGES = 1000  # that are kept to be undone, unless `keeps_merges`
-MOST_CUTS = 8  # likewise
+MOST_CUTS = 8  # whose losses are kept, to be undone
 
 
 @savable
@@ -27,30 +26,21 @@ class Tokens(Observer):
     from accepted contributions, losses and the learners' counts of processed tokens; in a
     data-parallel run, which has no contributions, all that is not lost is pending until then.
 
-    A restart undoes the merges since its checkpoint. From format 5 on, each `syncer_start` has the
-    ledgers that the syncer goes on from. For older tapes the merges are kept, to be subtracted.
-
-    Args:
-        keeps_merges: False: only the newest merges and cuts are kept, so memory does not grow. If
-            an older tape goes further back than that, `is_exact` becomes false.
+    A restart undoes the merges since its checkpoint. Each `syncer_start` has the ledgers that the
+    syncer goes on from.
     """
 
-    def __init__(self, keeps_merges: bool = True) -> None:
-        self.is_exact = True
-        self._keeps_merges = keeps_merges
+    def __init__(self) -> None:
         self.elements: list[int] = []  # trainable elements of each fragment
         # By learner and cause: tokens x elements of the fragment. Divide by `scale` for tokens.
         self.lost_by_cause: dict[str, Counter[str]] = defaultdict(Counter)
         self._final: dict[str, Ledger] = {}  # what the syncer wrote
-        self._restored: dict[str, Ledger] | None = None  # at its last start; None: before format 5
+        self._restored: dict[str, Ledger] = {}  # at its last start
         self._forgotten: Ledger = []  # the sum of those that are gone for good
         # both by learner and fragment
         self._merged: dict[str, Counter[int]] = defaultdict(Counter)
         self._lost: dict[str, Counter[int]] = defaultdict(Counter)
         self._accepted: dict[Round, Counter[str]] = defaultdict(Counter)  # tokens by learner
-        # fragment, its number of merges, and the same tokens
-        self._merges: list[tuple[int, int, Counter[str]]] = []
-        self._dropped: dict[int, int] = {}  # by fragment: the newest merge that is no longer kept
         self._lost_at_cut: dict[str, tuple[Any, Any]] = {}
 
     def on_layout(self, event: Event) -> None:
@@ -66,20 +56,8 @@ class Tokens(Observer):
         self._accepted.clear()
         if (cut := event.get("restored_from")) in self._lost_at_cut:
             self._lost, self.lost_by_cause = copy.deepcopy(self._lost_at_cut[cut])
-        elif cut and not self._keeps_merges:
-            self.is_exact = False
-        if "ledgers" in event:
-            self._restore(event["ledgers"], event.get("forgotten") or [])
-        else:
-            self._undo_merges(
-                {index: version[1] for index, version in enumerate(event["versions"])}
-            )
-
-    def _restore(self, ledgers: dict[str, Ledger], forgotten: Ledger) -> None:
-        self._restored = dict(ledgers)
-        self._forgotten = forgotten
-        self.is_exact = True
-        self._merges.clear()
+        ledgers = self._restored = dict(event["ledgers"])
+        self._forgotten = event.get("forgotten") or []
         for kind, counts in (("merged", self._merged), ("lost", self._lost)):
             counts.clear()
             for learner, ledger in ledgers.items():
@@ -87,24 +65,10 @@ class Tokens(Observer):
         for learner in self.lost_by_cause.keys() - ledgers.keys():
             del self.lost_by_cause[learner]
 
-    def _undo_merges(self, kept: dict[int, int]) -> None:
-        """Subtract the merges after those numbers, which are by fragment."""
-        if any(number > kept.get(fragment, -1) for fragment, number in self._dropped.items()):
-            self.is_exact = False
-        merges = self._merges
-        self._merges = []
-        for fragment, number, accepted in merges:
-            if number <= kept.get(fragment, -1):
-                self._merges.append((fragment, number, accepted))
-            else:
-                for learner, tokens in accepted.items():
-                    self._merged[learner][fragment] -= tokens
-
     def on_cut(self, event: Event) -> None:
         if event["state"] == "recorded":
             self._lost_at_cut[event["cut"]] = copy.deepcopy((self._lost, self.lost_by_cause))
-            if not self._keeps_merges:
-                drop_oldest(self._lost_at_cut, MOST_CUTS)
+            drop_oldest(self._lost_at_cut, MOST_CUTS)
 
     def on_round_cancelled(self, event: Event) -> None:
         self._accepted.pop((event["epoch"], event["round"]), None)
@@ -117,11 +81,6 @@ class Tokens(Observer):
         accepted = self._accepted.pop((event["epoch"], event["round"]), Counter[str]())
         for learner, tokens in accepted.items():
             self._merged[learner][event["fragment"]] += tokens
-        if self._restored is None:
-            self._merges.append((event["fragment"], event["version"][1], accepted))
-            if not self._keeps_merges and len(self._merges) > MOST_MERGES:
-                fragment, number, _ = self._merges.pop(0)
-                self._dropped[fragment] = number
 
     def on_lost(self, event: Event) -> None:
         learner = event["learner"]
@@ -142,15 +101,14 @@ class Tokens(Observer):
             for before, row in zip_longest(self._forgotten, ledger, fillvalue=dict[str, int]())
         ]
         for kept in (self._merged, self._lost, self.lost_by_cause, self._final, self._restored):
-            if kept:
-                kept.pop(learner, None)
+            kept.pop(learner, None)
 
     def of_forgotten(self, known: Container[str]) -> list[Ledger]:
         """Return the ledgers of all but the `known` learners.
 
         A restarted syncer has accounts again for learners that it forgot after its checkpoint.
         """
-        again = [name for name in self._restored or () if name not in known]
+        again = [name for name in self._restored if name not in known]
         return [self._forgotten, *(self.ledger(name, 0) for name in again)]
 
     def has_ledger(self, learner: str) -> bool:

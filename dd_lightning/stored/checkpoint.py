@@ -140,6 +140,9 @@ def _migrate_core(stored: Mapping[str, Any], path: Path) -> State:
     core = _absent_keys(stored) | dict(stored)
     # Before 9 each of several syncers had a run's id of its own.
     core["run_id"] = core.pop("first_run", "") or core["run_id"]
+    # Up to 9 a script's arguments were masked by other rules, so their checksums say nothing.
+    known = core["learner_settings"].items()
+    core["learner_settings"] = {name: sums for name, sums in known if "task.arguments" not in sums}
     if "lines" not in core:  # before 6
         core["lines"] = [[[epoch, n], [0, max(0, n - 1)]] for epoch, n in core["versions"]]
     if "line_tokens" not in core:  # before 7

@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from dd_lightning.stored.learner_state import migrate_ledger
 from dd_lightning.stored.several_syncers import interleaved
 
 FORMAT = 4
@@ -25,7 +26,10 @@ def migrate_unsent(saved: Mapping[str, Any]) -> dict[str, Any]:
     if saved["format"] < 3:
         parts = [_as_one(parts)]
     if saved["format"] < 4:
-        parts = [{**part, **_todays_messages(part)} for part in parts]
+        parts = [
+            {**part, **_todays_messages(part), "ledger": migrate_ledger(part["ledger"])}
+            for part in parts
+        ]
     return {**saved, "format": FORMAT, "parts": parts}
 
 

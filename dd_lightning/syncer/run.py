@@ -35,8 +35,9 @@ from dd_lightning.protocol.run_state import Start, SyncerPlugin
 from dd_lightning.protocol.syncer_core import SyncerCore
 from dd_lightning.records import TapeError
 from dd_lightning.records.running_summary import RunningSummary
-from dd_lightning.records.tape import SCHEMA, TAPE, TapeWriter, last_second
+from dd_lightning.records.tape import TAPE, TapeWriter, last_second
 from dd_lightning.scheduler import is_started_again
+from dd_lightning.stored.event_log import SCHEMA
 from dd_lightning.stored.several_syncers import convert
 from dd_lightning.syncer.checkpoints import (
     BackgroundCheckpointIO,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from dd_lightning.records.tape import SCHEMA
+from dd_lightning.stored.event_log import SCHEMA
 
 Row = dict[str, Any]
 TOKENS = 4096  # of a step

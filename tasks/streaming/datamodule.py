@@ -378,7 +378,7 @@ class StreamDataModule(pl.LightningDataModule):
             self._stored_readers = readers.get("num_workers")
 
     def _keep_sequential(self, files: list[str]) -> None:
-        """Switch to the order and held-out part of 0.2.0, if they match a checkpoint's `files`."""
+        """Take the sequential order and held-out part, if they match a checkpoint's `files`."""
         try:
             sequential = find_sources(
                 self.train, self.validation, self.formats, Account(), SEQUENTIAL

@@ -66,7 +66,7 @@ class Position(NamedTuple):
     Args:
         file: the number of the group of files, in the epoch's order.
         chunk, record: the place of the window's first record in its lane.
-        lanes: the `Cursor` of each lane; empty at a group's start, and in states of 0.2.0.
+        lanes: the `Cursor` of each lane; it may be empty, as at a group's start.
     """
 
     epoch: int = 0

@@ -125,7 +125,7 @@ class BytePairTokenizer:
         from tokenizers import Tokenizer
 
         stored = json.loads((folder / FILE).read_text(encoding="utf-8"))
-        if stored["decoder"] is not None:  # else it is of version 0.1, in Latin-1
+        if stored["decoder"] is not None:  # else its bytes are spelled in Latin-1 already
             _respell(stored["model"], {shown: byte for byte, shown in _BYTE_LEVEL.items()})
             stored |= {"pre_tokenizer": _split(WORDS), "decoder": None}
         return cls(Tokenizer.from_str(json.dumps(stored)))

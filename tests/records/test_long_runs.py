@@ -38,7 +38,7 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(follower, "LEAST_SAVED_BYTES", 0)
     limits = "series.MOST_ROWS series.MOST_OWN_ROWS lanes.MOST_OWN_ROWS traffic.MOST_ROWS "
     limits += "merge_curves.MOST_ROWS merge_curves.MOST_MARKED run_steps.MOST_MARKS "
-    limits += "record.RECENT_CHECKPOINTS tokens.MOST_MERGES"
+    limits += "record.RECENT_CHECKPOINTS"
     for name in limits.split():
         monkeypatch.setattr(f"dd_lightning.records.{name}", 8)
 
@@ -188,11 +188,16 @@ def test_many_restarts_under_one_id_leave_sums(tmp_path):
     assert (summary["goodput"], summary["uptime"]) == (700 / 998, 800 / 998)
 
 
-def test_an_old_tape_that_goes_far_back_is_still_exact(tmp_path):
+def test_a_start_without_ledgers_gets_those_that_its_syncer_had(tmp_path):
     tape = Tape(fleet_tape(2, 40))
     tape.add("syncer_start", 999.0, epoch=2, versions=[[1, 1]] * 4)
+    ledgers = tape.events[-1].pop("ledgers")
     append(tmp_path, tape.events)
-    assert read_results(tmp_path).reader.summary() == summarize(tape.events)
+    assert [*read_tape(tmp_path / "tape.jsonl")][-1]["ledgers"] == ledgers
+    firsts = [row for row in tape.events if row["event"] == "merge" and row["version"][1] == 1]
+    then = summarize(tape.events[: tape.events.index(firsts[-1]) + 1])
+    now = read_results(tmp_path).reader.summary()
+    assert total_of(now, "tokens_merged") == total_of(then, "tokens_merged") > 0
 
 
 def test_a_launchs_end_and_a_report_read_only_new_rows(tmp_path, fleet, parsed):

@@ -11,7 +11,8 @@ from dd_lightning.protocol.config import AlgorithmConfig, SyncerConfig, Timeouts
 from dd_lightning.protocol.layout import build_layout
 from dd_lightning.protocol.messages import TensorInfo
 from dd_lightning.records import TapeError, read_tape
-from dd_lightning.records.tape import FIELDS, SCHEMA, TapeWriter
+from dd_lightning.records.tape import FIELDS, TapeWriter
+from dd_lightning.stored.event_log import SCHEMA
 
 pytestmark = pytest.mark.unit
 TENSORS = (

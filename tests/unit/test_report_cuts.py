@@ -24,7 +24,7 @@ def test_losses_and_merges_after_the_cut_are_undone() -> None:
     tokens.feed(lost)
     assert tokens.ledger("0", 30) == [{"processed": 30, "merged": 20, "lost": 6, "pending": 4}]
     for _ in range(2):  # a cut may be restored again and again
-        start = {"event": "syncer_start", "epoch": 2, "versions": [[2, 1]]}
+        start = {"event": "syncer_start", "epoch": 2, "ledgers": {"0": [{"merged": 10, "lost": 3}]}}
         tokens.feed(start | {"restored_from": "c1"})
         assert tokens.ledger("0", 20) == [{"processed": 20, "merged": 10, "lost": 3, "pending": 7}]
         assert tokens.lost_by_cause["0"]["overlap"] == 6  # times the elements

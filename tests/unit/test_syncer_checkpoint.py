@@ -21,6 +21,7 @@ from dd_lightning.syncer.folder import RunLock, RunLocked, list_checkpoints, new
 from dd_lightning.syncer.module import RoundStream, SyncerModule
 from dd_lightning.syncer.run import make_trainer
 from dd_lightning.theta import load_parameters, parameters_sha256, read_checkpoint
+from tests.saved_states import checkpoint_of
 from tests.syncer_jobs import (
     config_of,
     contribution,
@@ -46,7 +47,8 @@ def merge_job(module, version):
 
 
 def write_job(merges):
-    return WriteCheckpoint({"epoch": 1, "merges": merges, "tokens_merged": 10.0 * merges})
+    saved = checkpoint_of(epoch=1, merges=merges, tokens_merged=10.0 * merges)
+    return WriteCheckpoint(saved[STATE_KEY]["core"])
 
 
 def run(folder: Path, module: SyncerModule, jobs, ckpt=None, keep=3, check=lambda: None):

@@ -194,7 +194,7 @@ def aim_pages(server: str, shown: Shown | None = None) -> dict[str, str]:
         if AXES[axis] is None:
             state = _explorer(shown, _metrics(curves, shown))
             pages[axis] = _bookmark(server, f"{BOOKMARK}: {shown.title}", state)
-        elif AXES[axis] in validated:  # Runs of 0.8.0 and earlier have no such curve.
+        elif AXES[axis] in validated:  # A run may have no such curve.
             state = _explorer(shown, [*_of_validation(validated), VALIDATION_LOSS])
             state["chart"]["alignmentConfig"] = {"type": "custom", "metric": AXES[axis]}
             pages[axis] = _bookmark(server, f"Loss by {axis}: {shown.title}", state)

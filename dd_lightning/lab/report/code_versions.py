@@ -17,7 +17,7 @@ UNEDITED = "unedited"  # in that column: the run uses none of the edited modules
 def read_code(folder: Path) -> dict[str, list[str]]:
     """Return the digests of each module. A run that was resumed after an edit has several.
 
-    The result is empty for a run of 0.7.0 or earlier, and for one without code of the user.
+    The result is empty for a run that has recorded no code of the user.
     """
     file = folder / CODE_FILE
     fix = "Delete it; edits of your code before now then go unnoticed."

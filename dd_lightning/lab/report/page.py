@@ -34,7 +34,7 @@ from dd_lightning.records.quality import (
     with_swapped_pictures,
 )
 from dd_lightning.records.record import RunRecord
-from dd_lightning.records.running_summary import read_results
+from dd_lightning.records.running_summary import read_results, summary_of
 from dd_lightning.records.series import AWAY, Series
 from dd_lightning.records.summary import (
     FORMULA,
@@ -46,7 +46,7 @@ from dd_lightning.records.summary import (
     write_summary,
 )
 from dd_lightning.records.tape import FIGURES, PAGE, SUMMARY, TAPE
-from dd_lightning.records.whole_run import is_one_syncer, other_syncers, whole_summary
+from dd_lightning.stored.event_log import further_elements
 
 log = logging.getLogger(__name__)
 
@@ -61,13 +61,10 @@ def report_run(run_dir: str | os.PathLike[str]) -> Path:
     folder = Path(run_dir)
     record = read_results(folder)
     reader, series = record.reader, record.series
-    others = [read_results(one) for one in other_syncers(folder)]
-    summary = json.loads(write_summary(folder, _summary(folder, record, others)).read_text())
+    summary = json.loads(write_summary(folder, _summary(folder, record)).read_text())
     figures = write_figures(folder / FIGURES, series, reader.tokens, summary)
-    for one in (
-        () if is_one_syncer(folder) else others
-    ):  # the page compares the bytes with the whole model
-        series.elements = [*series.elements, *one.series.elements]
+    further = further_elements(folder, lambda other: read_results(other).series.elements)
+    series.elements = [*series.elements, *further]  # the page compares the bytes with the model
     write_atomically(folder / PAGE, render_run(summary, series, figures, folder))
     return folder / PAGE
 
@@ -80,12 +77,11 @@ def is_reported(folder: Path) -> bool:
             return False
     except (FileNotFoundError, DamagedFile):
         return False
-    others = [read_results(one) for one in other_syncers(folder)]
-    summary = with_account(folder, _summary(folder, read_results(folder), others))
+    summary = with_account(folder, _summary(folder, read_results(folder)))
     return bool(json.loads(json.dumps(summary)) == stored)
 
 
-def _summary(folder: Path, record: RunRecord, others: Sequence[RunRecord]) -> dict[str, Any]:
+def _summary(folder: Path, record: RunRecord) -> dict[str, Any]:
     """Return the tape's summary, or the stored one of a finished run whose tape lost its end."""
     if record.end is None and (folder / SUMMARY).is_file():
         with contextlib.suppress(DamagedFile):
@@ -93,8 +89,7 @@ def _summary(folder: Path, record: RunRecord, others: Sequence[RunRecord]) -> di
             if stored["status"] == "finished" and record.last_s <= round(stored["seconds"], 6):
                 log.warning("%s lacks its end, so the stored summary is kept", folder / TAPE)
                 return stored
-    first, *rest = (one.reader.summary() for one in (record, *others))
-    return whole_summary(first, rest, is_one_syncer(folder))
+    return summary_of(folder, record)
 
 
 Summary = Mapping[str, Any]

@@ -254,7 +254,9 @@ class Pacing:
     def schedule_state(self) -> dict[str, Any]:
         """Return the entries of a checkpoint that let the schedulers follow the run after it."""
         saved = self._rates.schedules.state() if self._rates else self.restored.get("schedules", "")
-        if self._rates:  # not under a key of its own, which torch's DCP would miss in older files
+        if (
+            self._rates
+        ):  # not under a key of its own, which torch's DCP would miss in a file that lacks it
             saved = json.dumps(json.loads(saved) | self._notes())
         peak = self._rates.peak if self._rates else self.restored.get("peak_rate", 0.0)
         state = {"first_step": self.first_step, "schedules": saved, "peak_rate": peak}

@@ -70,8 +70,7 @@ class Schedule:
     def resume(self, made: int, position: int, saved: dict[str, Any] | None) -> None:
         """Continue from a checkpoint written after `made` own steps, at `position` in the schedule.
 
-        `saved` is what `state()` returned then. It is None if the checkpoint lacks that state, as
-        those of version 0.3.0 do.
+        `saved` is what `state()` returned then. It is None if the checkpoint lacks that state.
         """
         raise NotImplementedError
 

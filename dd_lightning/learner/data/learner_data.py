@@ -18,8 +18,8 @@ from dd_lightning.learner.data.watched import can_watch
 from dd_lightning.learner.loaders import length_of
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.messages import Message, Remark
+from dd_lightning.stored.learner_state import LACKS_PLACE
 
-FIRST_WITH_PLACE = 6  # the version of a learner's state
 COUNT_NOT_MOVED = (
     "its loader goes on at batch {batch}, which `enumerate` counts as 0. If the loop looks data up "
     "by that number, give the learner a `skip_to` that does nothing"
@@ -88,9 +88,7 @@ class LearnerData:
                 steps=earlier.steps,
             )
         self.position.begin(position, earlier.loader, restart)
-        # An older position counts the loop's calls, and so names no batch of a pass.
-        is_older = restored.get("version", FIRST_WITH_PLACE) < FIRST_WITH_PLACE
-        if is_older or (self._adapter.restores_data and earlier.has_checkpoint):
+        if LACKS_PLACE in restored or (self._adapter.restores_data and earlier.has_checkpoint):
             self.position.leave_to_script()
         return position
 

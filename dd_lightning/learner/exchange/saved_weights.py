@@ -12,13 +12,11 @@ from typing import Any
 import msgspec
 
 from dd_lightning.learner.attachment import Attachment
-from dd_lightning.protocol.layout import interleaved
 from dd_lightning.protocol.messages import Saved
 
 # Keys in a learner's state.
 KEY = "weights"
 DIGEST = "weights_digest"
-TABLES = ("versions", "pending", "contents")  # of `Saved`, by fragment
 
 
 def record(syncers: Sequence[Attachment]) -> dict[str, str]:
@@ -40,7 +38,5 @@ def offer(restored: Mapping[str, Any], learner: str) -> Saved | None:
     """Return what a process with this state tells the syncer."""
     if KEY not in restored or not restored.get("run_id") or restored["learner"] != learner:
         return None
-    # Before release 0.9.0 there was one for each of several syncers.
-    parts = msgspec.json.decode(restored[KEY], type=list[Saved])
-    tables = {name: tuple(interleaved([getattr(part, name) for part in parts])) for name in TABLES}
-    return msgspec.structs.replace(parts[0], **tables)
+    (saved,) = msgspec.json.decode(restored[KEY], type=list[Saved])
+    return saved

@@ -118,7 +118,7 @@ class SavedLink(LearnerLink):
 def _attach(part: Mapping[str, Any], reason: str, runtime: SocketRuntime) -> Attachment:
     """Rebuild the finished learner's side of its session from the file, and begin to dial."""
     join = replace(msgspec.json.decode(part["join"], type=Join), wants_state=False, has_files=False)
-    join = replace(join, protocol=PROTOCOL_VERSION)  # an earlier release may have written it
+    join = replace(join, protocol=PROTOCOL_VERSION)  # the file may have outlived an upgrade
     welcome = msgspec.json.decode(part["welcome"], type=Welcome)
     link = SavedLink(join, welcome, os.environ["DD_SYNCER"], runtime.now())
     held = msgspec.convert(part["held"], JoinState)

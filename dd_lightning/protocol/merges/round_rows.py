@@ -73,7 +73,6 @@ def record_merge(
         rule=merge.rule,
         progress=run.progress,
         stretch=merge.stretch,
-        warm_up={},  # the field stays for those who read the event log
         downloads={name: value for name, value in asdict(merge.downloads).items() if value},
         opened_s=round_.opened_s,
         clock=dict(sorted(run.fragments.contains[merge.fragment].items())),
