@@ -21,6 +21,7 @@ defaults:
 # With `processes`, the syncer and the learners are real processes. With `simulate`, they share one
 # process, and the clock and the network are simulated.
 mode: processes
+format: 2
 learners: 4  # The number of learners that the run expects. Each is one process or a group of them.
 syncers: 1  # The number of syncers. They divide the model, and so the memory and the traffic.
 # The seed of a task's initial weights, the order of the data, and all other random choices.

@@ -61,6 +61,3 @@ clock: run
 # Whether a learner that joins without a checkpoint copies a peer's optimizer state: `always`, or
 # `never`, in which case it warms up its learning rate.
 peer_state: always
-# The version of our own rules for a merge, such as those behind `auto`. A resumed run keeps its
-# version, which is 1 if it began under 0.5.0 or earlier, and 2 up to 0.8.0.
-auto_version: 3

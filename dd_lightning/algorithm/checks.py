@@ -19,7 +19,6 @@ from dd_lightning.errors import SettingError
 # --------------------------------------------------------------------- what settings may name
 
 
-WEIGHTS = ("tokens", "uniform", "proportional", "auto")  # `algorithm.weights`
 # the default of `algorithm.average_tensors` in version 0.1, whose stored runs still have it
 DEFAULT_AVERAGE_PATTERN = r"(^|\.)(lm_head|head|unembed|output)\.weight$"
 # the dotted path of each built-in choice, by name

@@ -158,28 +158,26 @@ def works_in_pieces(codec: Codec) -> bool:
     return False
 
 
-def codec_of_uploads(codec: Codec, keeps_length: bool) -> Codec:
+def codec_of_uploads(codec: Codec) -> Codec:
     """Return what encodes a learner's uploads, under the run's own codec.
 
     Only those in 2 bits get the scale of `few_bits.FULL_LENGTH`. In 1 bit it adds too much noise.
     """
-    return _LongInt2Codec() if keeps_length and type(codec) is Int2Codec else codec
+    return _LongInt2Codec() if type(codec) is Int2Codec else codec
 
 
-def codec_of_downloads(codec: Codec, keeps_length: bool = False) -> Codec:
+def codec_of_downloads(codec: Codec) -> Codec:
     """Return what encodes the changes of the global weights, under a codec that `makes_up`.
 
     A change is written while the outer step makes it, piece by piece, so only `open` can do that.
-
-    Args:
-        keeps_length: whether a change in 2 bits or 1 bit gets the scale of `few_bits.FULL_LENGTH`.
+    In 2 bits or 1 bit it gets the scale of `few_bits.FULL_LENGTH`.
     """
     built_in = [base for base in type(codec).__mro__ if base.__module__ == __name__]
     if works_in_pieces(codec) or not built_in or not hasattr(built_in[0], "name"):
         found = codec
     else:
         found = built_in[0]()
-    if keeps_length and type(found) in _LENGTHENING:
+    if type(found) in _LENGTHENING:
         return _LENGTHENING[type(found)]()
     return found
 

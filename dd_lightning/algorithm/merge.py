@@ -21,7 +21,7 @@ from torch import Tensor
 from dd_lightning.algorithm.checks import check_number
 from dd_lightning.algorithm.merge_context import MergeContext, asks_for_context
 from dd_lightning.algorithm.rows import merge_rows
-from dd_lightning.algorithm.structure import ShapeRule, fused_matrix_shape
+from dd_lightning.algorithm.structure import fused_matrix_shape
 from dd_lightning.algorithm.sums import (
     Scaled,
     Source,
@@ -150,17 +150,6 @@ def contribution_weight(tokens: int, steps: int, sync_every: int, rule: str = "t
     return weight if steps <= 2 * sync_every else weight * (2 * sync_every / steps)
 
 
-def length_gain(steps: Sequence[int], weights: Sequence[float]) -> float:
-    """Return the factor, 1 to 2, that gives a merged update the length of the usual steps.
-
-    A slow learner has moved less, so in a weighted mean it shortens what the others did. The usual
-    steps are the weighted median; contributions with over half of them count as whole.
-    """
-    pairs, total = list(zip(steps, weights, strict=True)), sum(weights)
-    usual = max(one for one in steps if 2 * sum(w for s, w in pairs if s >= one) >= total)
-    return total / sum(w if 2 * s > usual else w * s / usual for s, w in pairs)
-
-
 # --------------------------------------------------------------------- merge rules
 
 
@@ -232,7 +221,6 @@ class Gradients:
 
     Args:
         is_embedding: whether it is an embedding or a head, which a rule's `__call__` does not get.
-        shape_rule: says which matrices the tensor holds.
     """
 
     name: str
@@ -240,7 +228,6 @@ class Gradients:
     directions: Directions
     is_embedding: bool = False
     threads: int = 1
-    shape_rule: ShapeRule = fused_matrix_shape
 
     @property
     def shape(self) -> torch.Size:
@@ -473,7 +460,6 @@ def merge_fragment(
     compared: Mapping[str, Tensor] | None = None,
     threads: int = 1,
     context: MergeContext | None = None,
-    shape_rule: ShapeRule = fused_matrix_shape,
 ) -> MergedFragment:
     """Merge the contributions of a round, tensor by tensor in name order.
 
@@ -485,7 +471,6 @@ def merge_fragment(
             `MergeRule` says how to be asked always.
         compared: `products` of the contributions by name, where they are known.
         context: of all contributions, for a rule that asks for it.
-        shape_rule: says which matrices a tensor holds, for the rules that whiten.
 
     Raises:
         ValueError: contributions name different tensors, or as `weighted_average`.
@@ -510,7 +495,7 @@ def merge_fragment(
         else:
             directions = Directions._from(matrix, weights)
         is_embedding = name in embeddings
-        tensors[name] = Gradients(name, sources, directions, is_embedding, threads, shape_rule)
+        tensors[name] = Gradients(name, sources, directions, is_embedding, threads)
 
     if len(contributions) == 1 and not merges_all:
         updates = {name: gradients.average() for name, gradients in tensors.items()}
@@ -572,7 +557,7 @@ def _compute_matrices(
     shape [matrices, rows, columns]."""
     stacks: dict[str, Tensor] = {}
     for name, update in updates.items():
-        shape = update.of.shape_rule(name, update.of.shape)
+        shape = fused_matrix_shape(name, update.of.shape)
         if shape and not update.of.is_embedding and update.of.shape.numel() >= min_numel:
             tensor = computed(update.source, threads)
             update.source = Whole(tensor)

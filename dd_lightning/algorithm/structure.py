@@ -8,7 +8,7 @@ moves by itself.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from torch import nn
 
@@ -16,8 +16,6 @@ from dd_lightning.algorithm.fragments import canonical_name, embedding_names, sp
 
 _LISTS = (nn.ModuleList, nn.Sequential)
 _LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
-
-ShapeRule = Callable[[str, Sequence[int]], tuple[int, int, int] | None]
 
 
 def blocks_of(network: nn.Module) -> list[nn.Module]:

@@ -329,11 +329,7 @@ class Comm(ABC):
             tensors += message.buffers  # the last of a name counts
             check_codec(config.algorithm.codec)
             self._codec = PayloadCodec(
-                tensors,
-                message.fragments,
-                config.algorithm.codec,
-                self._threads,
-                config.algorithm.keeps_length,
+                tensors, message.fragments, config.algorithm.codec, self._threads
             )
             self._backoff_s = BACKOFF_S[0]
         elif isinstance(message, Fragment):

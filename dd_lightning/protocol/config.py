@@ -1,8 +1,7 @@
 """The run's configuration, owned by the syncer and handed to every learner that joins.
 
-The defaults stand here, and `conf/` repeats them for Hydra; a preset holds only what differs from
-them. The bounds on waiting that can be set are in `Timeouts`, checked against each other. Nothing
-here starts anything: a wrong value is a ValueError before any process does.
+Each field has its bounds, its default, its help and who may change it (`settings/fields.py`).
+Nothing here starts anything: a wrong value is a SettingError before any process does.
 """
 
 from __future__ import annotations
@@ -11,81 +10,44 @@ import math
 import re
 import warnings
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
+from msgspec import Meta
 
-from dd_lightning.algorithm.checks import CODECS, FRAGMENTERS, MERGE_RULES, WEIGHTS, check_kind
+from dd_lightning.algorithm.checks import (
+    CODECS,
+    FRAGMENTERS,
+    MERGE_RULES,
+    check_choice,
+    check_kind,
+    refuse,
+)
 from dd_lightning.algorithm.outer import check_outer
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.bandwidth.link_plan import is_adaptive
 from dd_lightning.protocol.defaults import automatic
+from dd_lightning.protocol.defaults.presets import AUTO, PAPER, PRESETS
 from dd_lightning.protocol.messages import Join
-from dd_lightning.settings.reading import read_struct
-from dd_lightning.stored.settings import migrate_settings
+from dd_lightning.settings.fields import (
+    OF_THE_RUN,
+    AtLeast0,
+    AtLeast1,
+    Derived,
+    Fixed,
+    Keys,
+    May,
+    Spelled,
+    defaults_of,
+    fields_of,
+)
+from dd_lightning.settings.reading import check_fields, read_struct
+from dd_lightning.stored.settings import FORMAT, migrate_given, migrate_settings
 
-AUTO = "auto"  # a preset, and a value of each setting that it leaves open
-PAPER = "paper"
-# everyone contributes before a merge, so there is nobody left to grant a grace window to
-_SYNCHRONOUS = {"quorum": "all", "grace_rule": "none", "merge": "average", "wait": "overlap"}
-_SYNCHRONOUS["clock"] = "own"  # they keep in step by waiting
-_DILOCO = _SYNCHRONOUS | {"fragments": 1, "overlap": 0, "codec": "none"}
-_NO_OUTER_STEP = {"outer": {"lr": 1.0, "momentum": 0.0}}
-PRESETS: dict[str, dict[str, Any]] = {
-    # follows the run's length, its model and its learners (`automatic.py`): what commands choose
-    AUTO: {
-        "fragments": AUTO,
-        "sync_every": AUTO,
-        "weights": AUTO,
-        "merge": AUTO,
-        "apply": AUTO,
-        "codec": AUTO,
-        "peer_state": AUTO,
-        "outer": {"lr": AUTO, "momentum": AUTO},
-    },
-    # the paper's but for grace rule and codec, for long runs: the values of `AlgorithmConfig`
-    PAPER: {},
-    # few merges per fragment: a gain lr / (1 - mu) far above 1 has no time to pay off
-    "short_run": {"fragments": 12, "sync_every": 12, "outer": {"lr": 0.7, "momentum": 0.3}},
-    # the synchronous ancestor: everyone waits, the whole model at once and as it is
-    "diloco": _DILOCO,
-    # P, H and tau of `paper`, so that a comparison shows quorum, merge rule and waiting only
-    "streaming": _SYNCHRONOUS,
-    # published methods; docs/methods.md has their sources and our differences
-    "local_sgd": {**_DILOCO, **_NO_OUTER_STEP},
-    "muloco": {**_DILOCO, "sync_every": 30, "outer": {"lr": 0.9, "momentum": 0.8}},
-    "isoloco": {
-        **_DILOCO,
-        "sync_every": 30,
-        "merge": "iso_c",
-        "outer": {"lr": 1.8, "momentum": 0.8},
-    },
-    "sparseloco": {
-        **_DILOCO,
-        **_NO_OUTER_STEP,
-        "sync_every": 15,
-        "merge": "sparse_average",
-        "codec": "topk",
-    },
-}
-APPLY_MODES = (AUTO, "overwrite", "rebase", "mix")
-GRACE_RULES = ("lateness", "paper", "none")
-WAIT_MODES = ("never", "overlap")
-CLOCKS = ("run", "own")
-PEER_STATE = (AUTO, "always", "never")
-LOST_QUORUM = ("degrade", "wait")
-# what learners keep to once they have joined, so that a resumed run cannot change it
-OF_LEARNERS = ("sync_every", "overlap", "apply", "mix_alpha", "wait", "codec", "local_tensors")
-# with the settings by which the global weights are split, all that a resumed run cannot change
-FIXED = (*OF_LEARNERS, "fragments", "fragmentation", "average_tensors", "buffers")
-# a run keeps these as it began; the values are those of releases that did not have the setting
-IF_NOT_STORED = {"clock": "own", "auto_version": 1}
+__all__ = ["AUTO", "AlgorithmConfig", "SyncerConfig", "Timeouts"]
+
 DEFAULT_MAX_STALE = 20
 DEFAULT_MIX_ALPHA = 0.5
-LEAST_SILENCE_S = 1.0
-MOST_LEARNERS = 10_000
-MOST_FRAGMENTS = 10_000
-MOST_MERGE_THREADS = 1024
 GPU_MEMORY_GB = (1, 10_000)  # the least and the most
 LEAST_CHECKPOINT_S = 30.0  # checkpoint_every_s=auto, for a small model
 MOST_COUNT = 2**63 - 1  # of steps and tokens: what a message can carry
@@ -95,96 +57,115 @@ QUEUE_S = 86400.0  # timeouts.queue, where nothing else is said
 LATE_SHARE = 0.2  # of H: a merge that comes back after more steps than that comes late
 MERGES_BELOW_WHICH_MOMENTUM_HURTS = 30
 
+Auto = Literal["auto"]
+NameOrClass = str | dict[str, Any]  # a built-in choice, or {_target_: ...}
+Count = Annotated[int, Meta(ge=1, le=MOST_COUNT)]
+Several = Annotated[int, Meta(ge=1, le=10_000)]  # learners or fragments
+Wait = Annotated[float, Meta(gt=0, le=1e300)]  # seconds; the upper bound refuses infinity
+WaitOr0 = Annotated[float, Meta(ge=0, le=1e300)]
+GpuMemory = Annotated[float, Meta(ge=GPU_MEMORY_GB[0], le=GPU_MEMORY_GB[1])]
 
-def _fail(name: str, value: object, allowed: str, fix: str = "") -> None:
-    raise SettingError(f"{name} is {value!r}; allowed: {allowed}.{' ' + fix if fix else ''}")
-
-
-def _at_most(name: str, value: object, most: int) -> None:
-    if isinstance(value, int) and value > most:
-        _fail(name, value, f"at most {most:,}")
+OF_LEARNERS = Fixed("Learners that go on with the run keep to it.")
+OF_LAYOUT = Fixed("The global weights are split by it.")
+EVERY_KEY = Keys({"*": OF_THE_RUN})
+OF_SYNCERS = Derived("It follows from syncers=N.")
 
 
 class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The keys of `algorithm.*`; the defaults are the paper's."""
+    """The settings `algorithm.*`. Their defaults are those of the preset `paper`."""
 
-    preset: str = PAPER  # where the values come from; shown, never computed with
-    fragments: int = 24  # P
-    fragmentation: str | dict[str, Any] = "balanced"  # name or {_target_: ...}
-    sync_every: int = 24  # H, inner steps between two merges of a fragment
-    overlap: int = 2  # tau, inner steps
-    quorum: int | str = 1  # K, or "all" for every planned learner
-    grace_rule: str = "lateness"
-    grace_safety: float = 0.8  # gamma
-    grace_cap: float | None = None  # in median steps; None: max(2, H/6)
-    weights: str = "tokens"  # of contributions in a merge: tokens | proportional | uniform | auto
-    merge: str | dict[str, Any] = "rda"  # a name in `MERGE_RULES`, or {_target_: ...}
-    apply: str = "overwrite"  # auto: rebase where more than H/5 steps would be lost
-    mix_alpha: float = DEFAULT_MIX_ALPHA  # share of local kept, under `apply: mix`
-    wait: str = "never"
-    average_tensors: str = AUTO  # output heads; or a pattern of names
-    local_tensors: str = ""  # pattern of tensors that each learner keeps for itself; "": none
-    buffers: bool = True  # False keeps all buffers local
-    outer: dict[str, Any] = msgspec.field(default_factory=lambda: {"lr": 0.7, "momentum": 0.9})
-    # auto (as many bits as each link carries) | auto_int2 (at most 2) | none | bf16 | int8 | int4 |
-    # int2 | int1 | topk, or {_target_: ...}
-    codec: str | dict[str, Any] = "int4"
-    max_in_flight: int | str = "auto"
-    min_learners: int | str | None = None  # rounds start with so many training; all; None: K
-    max_learners: int | None = None  # data slots; None: the planned learners, else 64
-    on_lost_quorum: str = "degrade"
-    max_norm_ratio: float | None = 5.0  # the guard; None: off
-    max_stale: int = DEFAULT_MAX_STALE  # codec=auto: merges behind after which late work is dropped
-    clock: str = "run"  # what schedules and the end follow: the run's progress | own steps
-    # whether a joiner takes a peer's optimizer state: always | never | auto (where that is quick)
-    peer_state: str = "always"
-    auto_version: int = 3  # of our own rules for a merge; 1: as until 0.5.0, 2: as until 0.8.0
+    preset: Annotated[str, May.SEND] = PAPER
+    """Settings that you do not give take their values from this preset."""
+    fragments: Annotated[Several, OF_LAYOUT] = 24
+    """The number of parts, P, into which the model is split. Each is merged separately. `auto`
+    takes 24, or 12 if the run has fewer than 720 steps or an unknown length. It takes more if the
+    GPU's memory needs smaller fragments."""
+    fragmentation: Annotated[NameOrClass, OF_LAYOUT] = "balanced"
+    """How tensors are assigned to fragments: `balanced`, `layer`, `strided`, `tensor` or
+    `{_target_: ...}`."""
+    sync_every: Annotated[int, Meta(ge=2, le=MOST_COUNT), OF_LEARNERS] = 24
+    """The sync interval, H: the optimizer steps between two merges of the same fragment. `auto`
+    takes the same number as it does for the fragments."""
+    overlap: Annotated[int, Meta(ge=0, le=MOST_COUNT), OF_LEARNERS] = 2
+    """A merge is due this many steps (tau) after a learner has copied the fragment."""
+    quorum: AtLeast1 | Literal["all"] = 1
+    """A round needs this many uploads, K, before its grace window begins. With `all`, it needs
+    every learner's."""
+    grace_rule: Literal["lateness", "paper", "none"] = "lateness"
+    """How long a round waits for further uploads: by the learners' measured `lateness`, by the rule
+    of the `paper`, or `none`."""
+    grace_safety: Annotated[float, Meta(gt=0, le=1)] = 0.8
+    """The grace window may use this share of the time until the merge is due."""
+    grace_cap: Annotated[float, Meta(ge=0)] | None = None
+    """The longest grace window, in median steps. `null` means the larger of 2 and H / 6."""
+    weights: Literal["tokens", "uniform", "proportional", "auto"] = "tokens"
+    """How much each learner counts in a merge: `proportional` to its tokens, by the paper's rule
+    `tokens` (tokens² / steps), or `uniform`. `auto` is `proportional`, but a resumed run keeps its
+    rule."""
+    merge: NameOrClass = "rda"
+    """The rule that combines the learners' updates: `average`, `whitened_average`, `rda`,
+    `rda_rows`, `whitened`, `adaptive`, `isotropic`, `iso_c`, `sparse_average` or `{_target_: ...}`.
+    `auto` is the weighted average. Under Adam it is whitened, as far as the syncer has time."""
+    apply: Annotated[Literal["auto", "overwrite", "rebase", "mix"], OF_LEARNERS] = "overwrite"
+    """What happens to the steps that a learner makes during a merge: `overwrite` drops them,
+    `rebase` adds them to the merged weights, and `mix` blends both weights. `auto` overwrites, but
+    rebases if more than H / 5 steps would be lost."""
+    mix_alpha: Annotated[float, Meta(ge=0, le=1), OF_LEARNERS] = DEFAULT_MIX_ALPHA
+    """Under `apply=mix`, a learner keeps this share of its own weights."""
+    wait: Annotated[Literal["never", "overlap"], OF_LEARNERS] = "never"
+    """With `never`, learners do not wait for merges. With `overlap`, a learner waits for a merge
+    that is overdue, which makes training synchronous."""
+    average_tensors: Annotated[str, OF_LAYOUT] = AUTO
+    """A regular expression for tensors that are plainly averaged, as embeddings are. `auto` finds
+    the output heads."""
+    local_tensors: Annotated[str, OF_LEARNERS] = ""
+    """A regular expression for tensors that are not merged, so each learner keeps its own."""
+    buffers: Annotated[bool, OF_LAYOUT] = True
+    """Whether buffers, such as BatchNorm's statistics, are averaged. With `false`, each learner
+    keeps its own."""
+    outer: Annotated[dict[str, Any], May.SEND, Keys({"_target_": May.SEND, "*": OF_THE_RUN})] = (
+        msgspec.field(default_factory=lambda: {"lr": 0.7, "momentum": 0.9})
+    )
+    """The syncer's outer optimizer. It is SGD with Nesterov momentum, unless you name a `_target_`.
+    `auto` takes a learning rate of 1, and a momentum that grows with the number of learners."""
+    codec: Annotated[NameOrClass, OF_LEARNERS] = "int4"
+    """The compression on the network: `none`, `bf16`, `int8`, `int4`, `int2`, `int1`, `topk` or
+    `{_target_: ...}`. `auto` is `int4` on good links, and `auto_int2` is `int2`. Under both, a slow
+    link gets fewer bits, and then fewer rounds."""
+    max_in_flight: Several | Auto = "auto"
+    """The most rounds that are open at once. `auto` goes by the latency and the step time."""
+    min_learners: AtLeast1 | Literal["all"] | None = None
+    """The first round waits for this many learners, for up to `timeouts.start`. `null` means the
+    quorum."""
+    max_learners: Annotated[Several | None, May.SEND] = None
+    """The data is split into this many parts, and further learners are refused. With `null`, there
+    is a part for each planned learner, and further ones share a part."""
+    on_lost_quorum: Literal["degrade", "wait"] = "degrade"
+    """If fewer learners are left than the quorum, `degrade` merges those, and `wait` pauses the
+    merges."""
+    max_norm_ratio: Annotated[float, Meta(gt=1)] | None = 5.0
+    """The syncer refuses an update of this many times the usual size. `null` turns that check
+    off."""
+    max_stale: Count = DEFAULT_MAX_STALE
+    """Under `codec=auto`, the work of a learner that has missed more merges of a fragment than this
+    is dropped."""
+    clock: Annotated[Literal["run", "own"], OF_LEARNERS] = "run"
+    """With `run`, learning-rate schedules and the end follow the run's step. With `own`, each
+    learner counts its own steps."""
+    peer_state: Literal["auto", "always", "never"] = "always"
+    """Whether a learner that joins without a checkpoint copies a peer's optimizer state: `always`,
+    or `never`, in which case it warms up its learning rate. `auto` takes the state unless its
+    transfer would last more than H steps."""
 
     def __post_init__(self) -> None:
-        for name, least in (("fragments", 1), ("sync_every", 2), ("overlap", 0), ("max_stale", 1)):
-            if getattr(self, name) < least:
-                _fail(f"algorithm.{name}", getattr(self, name), f"an integer >= {least}")
-        for name in ("fragments", "max_in_flight"):
-            _at_most(f"algorithm.{name}", getattr(self, name), MOST_FRAGMENTS)
-        for name in ("sync_every", "overlap", "max_stale"):
-            _at_most(f"algorithm.{name}", getattr(self, name), MOST_COUNT)
-        _at_most("algorithm.max_learners", self.max_learners, MOST_LEARNERS)
-        for name, allowed in (
-            ("grace_rule", GRACE_RULES),
-            ("apply", APPLY_MODES),
-            ("wait", WAIT_MODES),
-            ("clock", CLOCKS),
-            ("peer_state", PEER_STATE),
-            ("on_lost_quorum", LOST_QUORUM),
-            ("weights", WEIGHTS),
-            ("auto_version", (1, 2, 3)),
-        ):
-            if getattr(self, name) not in allowed:
-                _fail(f"algorithm.{name}", getattr(self, name), " | ".join(map(str, allowed)))
-        if self.quorum != "all" and (not isinstance(self.quorum, int) or self.quorum < 1):
-            _fail("algorithm.quorum", self.quorum, "an integer >= 1, or all")
-        if not 0.0 <= self.mix_alpha <= 1.0:
-            _fail("algorithm.mix_alpha", self.mix_alpha, "0 (overwrite) to 1 (keep local)")
-        if not 0.0 < self.grace_safety <= 1.0:
-            _fail("algorithm.grace_safety", self.grace_safety, "above 0 and at most 1")
-        if self.grace_cap is not None and self.grace_cap < 0:
-            _fail("algorithm.grace_cap", self.grace_cap, "steps >= 0, or null for max(2, H/6)")
-        if self.max_in_flight != "auto" and (
-            not isinstance(self.max_in_flight, int) or self.max_in_flight < 1
-        ):
-            _fail("algorithm.max_in_flight", self.max_in_flight, "an integer >= 1, or auto")
-        if self.max_learners is not None and self.max_learners < 1:
-            _fail("algorithm.max_learners", self.max_learners, "an integer >= 1, or null")
-        least = self.min_learners
-        if least is not None and least != "all" and (isinstance(least, str) or least < 1):
-            _fail("algorithm.min_learners", least, "an integer >= 1, all, or null for the quorum")
-        if self.max_norm_ratio is not None and self.max_norm_ratio <= 1:
-            _fail("algorithm.max_norm_ratio", self.max_norm_ratio, "above 1, or null for no guard")
+        check_fields(self, "algorithm.")
         for name in ("average_tensors", "local_tensors"):
+            pattern = getattr(self, name)
             try:
-                re.compile(getattr(self, name))
+                re.compile(pattern)
             except re.error as error:
-                _fail(f"algorithm.{name}", getattr(self, name), "a regular expression", str(error))
+                allowed = "a regular expression"
+                raise refuse(f"algorithm.{name}", pattern, allowed, str(error)) from error
 
     def check_names(self) -> None:
         """Raise SettingError for an unknown rule, codec or optimizer. This imports the classes that
@@ -202,11 +183,6 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         """Whether schedules follow the run's progress. Learners that wait for each other
         (`wait: overlap`) keep in step by that, and skip nothing."""
         return self.clock == "run" and self.wait == "never"
-
-    @property
-    def keeps_length(self) -> bool:
-        """Whether 2 bits and 1 bit get the scale that keeps an update's length."""
-        return self.auto_version >= 3
 
     @property
     def grace_cap_steps(self) -> float:
@@ -238,8 +214,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
                 f"algorithm.fragments={self.fragments} is above 4·sync_every="
                 f"{4 * self.sync_every}: more than four rounds would open in every step"
             )
-        mixes = self.apply == "mix" or (self.apply, self.auto_version) == (AUTO, 1)
-        if not mixes and self.mix_alpha not in (0.0, DEFAULT_MIX_ALPHA):
+        if self.apply != "mix" and self.mix_alpha not in (0.0, DEFAULT_MIX_ALPHA):
             said.append(
                 f"algorithm.mix_alpha={self.mix_alpha} has no effect under apply={self.apply}"
             )
@@ -253,28 +228,69 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         return said
 
 
-class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Bounds on waiting, in seconds: heartbeat·3, silence <= lease < round < flush."""
+# what a resumed run cannot change, with the reason
+FIXED = {
+    name: fixed.reason
+    for name, field in fields_of(AlgorithmConfig).items()
+    if (fixed := field.mark(Fixed))
+}
 
-    heartbeat: float = 2.0  # the comm thread reports at least this often
-    silence: float = 2.0  # a learner that hears nothing at all for so long dials anew
-    lease: float = 10.0  # without a report for so long a generation ends
-    connect: float = 60.0  # a learner's first connection, and its first fragments
-    start: float = 60.0  # rounds start with fewer than min_learners after this, with a warning
-    pull_least: float = 2.0  # a pull is repeated after max(this, 4 median steps + RTT)
-    round: float = 60.0  # a member that has not contributed is struck from the roster
-    reanchor: float = 30.0  # a restarted syncer's first merges wait so long for learners
-    cut: float = 20.0  # a distributed checkpoint holds back rounds at most so long
-    finish: float = 60.0  # a straggler may train on so long after the last other is done
-    flush: float = 90.0  # a finished learner waits so long once its next upload is due
-    rejoin: float = 10.0  # a lost learner is expected back so long before the run may end
-    stay: float = 0.0  # after the last learner has left, the syncer waits so long for more
-    donor: float = 15.0  # a transfer of inner state without progress goes to another donor
-    resume: float = 120.0  # a resumed syncer waits so long for the first learner to come back
-    shutdown: float = 3.0  # any role ends within this after SIGINT or SIGTERM, state written
-    store: float = 5.0  # one attempt at the rendezvous store
-    queue: float | None = None  # an unfinished run that nobody trains waits for planned learners
-    recovery: float | None = None  # a recovery merge waits so long for most of the tokens
+
+class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """All timeouts are in seconds. Several grow by themselves for large models and long steps.
+
+    On Slurm, Ray and sites, `rejoin`, `finish` and `resume` rise to `launcher.queue_s`.
+    """
+
+    heartbeat: Wait = 2.0
+    """A learner's background thread reports to the syncer at least this often."""
+    silence: Annotated[float, Meta(ge=1, le=1e300)] = 2.0  # a sign of life comes twice a second
+    """A learner reconnects if it has heard nothing from the syncer for this long."""
+    lease: Wait = 10.0
+    """The syncer counts a learner as lost after this long without a report."""
+    connect: Wait = 60.0
+    """A task's learner waits this long for its first connection, and for its first fragments. A
+    script has the strategy's `connect_timeout` instead."""
+    start: Wait = 60.0
+    """After this long, rounds begin with fewer than `algorithm.min_learners`, with a warning."""
+    pull_least: Wait = 2.0
+    """The syncer repeats a request for an upload after this long, or after four median steps and a
+    round trip if that is longer."""
+    round: Wait = 60.0
+    """A round stops expecting a learner's upload after this long."""
+    reanchor: Wait = 30.0
+    """After a restart, the syncer's first merges wait this long for further learners to return."""
+    cut: Wait = 20.0
+    """A distributed checkpoint holds back the rounds for at most this long."""
+    finish: Wait = 60.0
+    """A straggler may keep training for this long after all others have finished."""
+    flush: Wait = 90.0
+    """A finished learner waits this long for its last uploads, from the time that the next is
+    due."""
+    rejoin: WaitOr0 = 10.0
+    """The run waits this long for a lost learner before it may end. Where processes are restarted,
+    it is at least `launcher.restart_after_s` plus `timeouts.connect`."""
+    stay: WaitOr0 = 0.0
+    """After the last learner has left, the syncer waits this long for new ones."""
+    donor: Wait = 15.0
+    """If the transfer of a peer's optimizer state stalls for this long, another peer is asked."""
+    resume: Wait = 120.0
+    """A resumed syncer waits this long for the first learner to return."""
+    shutdown: Wait = 3.0
+    """After SIGINT or SIGTERM, a learner waits this long for its uploads, and a syncer has this
+    long to end. Saving may take longer."""
+    store: Wait = 5.0
+    """One attempt to look up the syncer at its address may take this long."""
+    queue: WaitOr0 | None = None
+    """If nobody trains, an unfinished run waits this long for its planned learners. `null` means
+    `launcher.queue_s`."""
+    recovery: Wait | None = None
+    """A recovery merge waits this long for the sites with most of the tokens. `null` means at most
+    1800."""
+
+    def is_set(self, name: str) -> bool:
+        """Whether this timeout has another value than its default."""
+        return bool(getattr(self, name) != fields_of(Timeouts)[name].default)
 
     @property
     def recovery_s(self) -> float:
@@ -291,27 +307,11 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """`queue`. Without it a day, unless `rejoin` or `resume` are set to bound that wait."""
         if self.queue is not None:
             return self.queue
-        names = ("rejoin", "resume")
-        given = [
-            getattr(self, one) for one in names if getattr(self, one) != getattr(Timeouts(), one)
-        ]
+        given = [getattr(self, name) for name in ("rejoin", "resume") if self.is_set(name)]
         return min(given, default=QUEUE_S)
 
     def __post_init__(self) -> None:
-        for name in self.__struct_fields__:
-            value = getattr(self, name)
-            if value is None and name in ("queue", "recovery"):
-                continue
-            may_be_0 = name in ("rejoin", "stay", "queue")
-            if not (0 < value < math.inf or (value == 0 and may_be_0)):  # NaN neither
-                zero = "0 turns this wait off." if may_be_0 else ""
-                _fail(f"timeouts.{name}", value, "seconds above 0, not infinite", zero)
-        if self.silence < LEAST_SILENCE_S:
-            _fail(
-                "timeouts.silence",
-                self.silence,
-                f"at least {LEAST_SILENCE_S:g} (a sign of life comes twice a second)",
-            )
+        check_fields(self, "timeouts.")
         for low, high, factor in (
             ("silence", "lease", 1),
             ("heartbeat", "lease", 3),
@@ -321,7 +321,7 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         ):
             if getattr(self, low) * factor > getattr(self, high):
                 times = f"{factor}·" if factor > 1 else ""
-                _fail(
+                raise refuse(
                     f"timeouts.{high}",
                     getattr(self, high),
                     f"at least {times}timeouts.{low} = {factor * getattr(self, low)}",
@@ -336,73 +336,93 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     is allowed.
     """
 
-    algorithm: AlgorithmConfig = msgspec.field(default_factory=AlgorithmConfig)
-    timeouts: Timeouts = msgspec.field(default_factory=Timeouts)
-    learners: int | None = None  # planned; None: whoever comes
-    max_steps: int | None = None  # inner steps each learner is planned to do, if known
-    budget_tokens: int | None = None  # the run ends when so many have been merged
+    format: Annotated[int, Derived()] = FORMAT
+    """The number of the format in which the settings are stored."""
+    algorithm: Annotated[AlgorithmConfig, Spelled("algorithm"), May.SEND, EVERY_KEY] = (
+        msgspec.field(default_factory=AlgorithmConfig)
+    )
+    timeouts: Annotated[Timeouts, Spelled("timeouts"), May.SEND, EVERY_KEY] = msgspec.field(
+        default_factory=Timeouts
+    )
+    learners: Several | None = None
+    """The number of learners that the run expects. With `null`, it takes whoever joins."""
+    max_steps: Count | None = None
+    """The length of the run in optimizer steps, if it is known."""
+    budget_tokens: Annotated[Count | None, Spelled("budget.tokens"), OF_THE_RUN] = None
+    """The run ends after this many merged tokens, summed over all learners. Under
+    `algorithm.clock=run`, the learning-rate schedule then follows the tokens too. With `null`, the
+    run ends at `max_steps`."""
     seed: int = 0
-    # seconds between two checkpoints; auto: 30 for a small model, and more as the model grows
-    checkpoint_every_s: float | Literal["auto"] = "auto"
-    checkpoint_keep: int = 3  # how many of the newest checkpoints stay
-    checkpoint_history: int = 12  # how many older checkpoints stay, further apart with age
-    keep_every_tokens: int | None = None  # a snapshot that stays, whenever so many more are merged
-    # seconds between two copies to the mirror; None: 600, or 20 times a given checkpoint_every_s
-    mirror_every_s: float | None = None
-    # threads that share each merge; auto: the cores that the syncer may use, less reserved_cores
-    merge_threads: int | Literal["auto"] = "auto"
-    # cores that merge_threads=auto leaves to others; None: those of learners on the same machine
-    reserved_cores: int | None = None
-    free_cores: int = 1  # what merge_threads=auto stands for; each start of the syncer sets it
-    insecure: bool = False  # allow plaintext off loopback
-    advertise: str | None = None  # host at which learners dial the channel's own port directly
-    run_id: str = ""  # the run's name; empty: a random one
-    proxied: bool = False  # learners must come through the launcher's proxy
-    shard: str | None = None  # "1/3": of three syncers the second; None: there is one
-    other_shards: tuple[str, ...] = ()  # their addresses, for the first syncer and for learners
-    undecided: tuple[str, ...] = ()  # `auto` in `algorithm`: chosen when the first learner joins
-    planned: tuple[str, ...] = ()  # names of the planned learners, to say who is missing
-    stands_for: int | None = None  # simulated runs: parameters of the large model that is charged
-    # GB of the run's smallest GPU, which algorithm.fragments=auto suits; None: the first learner's
-    gpu_memory_gb: float | None = None
+    """The run's seed, from which each learner derives random streams of its own."""
+    checkpoint_every_s: Annotated[Wait | Auto, Spelled("checkpoint.every_s"), OF_THE_RUN] = "auto"
+    """The seconds between two checkpoints of the syncer, and of a task's learners. `auto` is 30 for
+    a tiny model, and grows with the model."""
+    checkpoint_keep: Annotated[AtLeast1, Spelled("checkpoint.keep"), OF_THE_RUN] = 3
+    """The syncer keeps this many of its newest checkpoints."""
+    checkpoint_history: Annotated[AtLeast0, Spelled("checkpoint.history"), OF_THE_RUN] = 12
+    """The syncer also keeps this many older checkpoints, further apart the older they are."""
+    keep_every_tokens: Annotated[
+        Count | None, Spelled("checkpoint.keep_every_tokens"), OF_THE_RUN
+    ] = None
+    """The syncer keeps a checkpoint for good whenever this many more tokens are merged."""
+    mirror_every_s: Annotated[WaitOr0 | None, Spelled("checkpoint.mirror_every_s"), OF_THE_RUN] = (
+        None
+    )
+    """The seconds between two copies to the mirror. `null` means 600, or 20 times
+    `checkpoint.every_s` if you have set that."""
+    merge_threads: Annotated[
+        Annotated[int, Meta(ge=1, le=1024)] | Auto, Spelled("merge_threads"), May.RESUME
+    ] = "auto"
+    """The number of threads that compute a merge. `auto` takes the syncer's cores, less
+    `reserved_cores`."""
+    reserved_cores: AtLeast0 | None = None
+    """The syncer leaves this many cores to other processes. `null` leaves those of learners on the
+    same machine."""
+    free_cores: Annotated[AtLeast1, Derived("Give merge_threads or reserved_cores.")] = 1
+    """What `merge_threads=auto` stands for. Each start of the syncer sets it."""
+    insecure: bool = False
+    """With `true`, other machines may connect without keys or encryption."""
+    advertise: str | None = None
+    """Learners connect to the syncer's second port directly, at this host."""
+    run_id: Annotated[str, May.OPEN] = ""
+    """The name of the run. If it is empty, a random one is made."""
+    proxied: Annotated[bool, Derived("It follows from network and chaos.")] = False
+    """Whether learners must come through the launcher's proxy."""
+    shard: Annotated[str | None, OF_SYNCERS] = None
+    """Which of several syncers this is, counted from 0, so `1/3` is the second of three."""
+    other_shards: Annotated[tuple[str, ...], OF_SYNCERS] = ()
+    """The addresses of the other syncers, for the first one and for learners that know only
+    that."""
+    undecided: Annotated[tuple[str, ...], Derived("It follows from algorithm's auto.")] = ()
+    """The settings of `algorithm` that are chosen when the first learner joins."""
+    planned: Annotated[tuple[str, ...], Derived("It follows from launcher.sites.")] = ()
+    """The names of the expected learners, so that `status` can say who is missing."""
+    stands_for: Annotated[int | None, Derived("Give simulate.parameters.")] = None
+    """The parameters of the large model that a simulation charges."""
+    gpu_memory_gb: GpuMemory | None = None
+    """The memory of the run's smallest GPU, to which `algorithm.fragments=auto` fits the fragments.
+    `null` takes the first learner's."""
 
     def __post_init__(self) -> None:
+        check_fields(self)
         algorithm = self.algorithm
-        for name in ("learners", "max_steps", "budget_tokens", "keep_every_tokens"):
-            value = getattr(self, name)
-            if value is not None and value < 1:
-                _fail(name, value, "an integer >= 1, or null")
-            _at_most(name, value, MOST_LEARNERS if name == "learners" else MOST_COUNT)
-        _at_most("merge_threads", self.merge_threads, MOST_MERGE_THREADS)
-        if self.threads < 1:
-            _fail("merge_threads", self.merge_threads, "an integer >= 1, or auto")
-        if not self.least_checkpoint_s > 0:
-            _fail("checkpoint_every_s", self.checkpoint_every_s, "seconds above 0, or auto")
-        if self.checkpoint_keep < 1:
-            _fail("checkpoint_keep", self.checkpoint_keep, "an integer >= 1")
-        for name in ("checkpoint_history", "mirror_every_s", "reserved_cores"):
-            if not (getattr(self, name) or 0) >= 0:
-                _fail(name, getattr(self, name), "0 or more")
-        least_gb, most_gb = GPU_MEMORY_GB
-        if self.gpu_memory_gb is not None and not least_gb <= self.gpu_memory_gb <= most_gb:
-            _fail("gpu_memory_gb", self.gpu_memory_gb, f"{least_gb} to {most_gb:,}, or null")
         index, count = self.part
         if index >= count:
-            _fail("shard", self.shard, "K/N with K from 0 to N - 1, as 0/3, 1/3 and 2/3")
+            raise refuse("shard", self.shard, "K/N with K from 0 to N - 1, as 0/3, 1/3 and 2/3")
         others = self.other_shards
-        if others and (len(others) != count - 1 or not all("://" in one for one in others)):
-            _fail(
+        if others and (len(others) != count - 1 or not all("://" in url for url in others)):
+            raise refuse(
                 "other_shards", others, f"tcp://HOST:PORT of each of the {count - 1} after number 0"
             )
         if algorithm.fragments < count:
-            _fail(
+            raise refuse(
                 "algorithm.fragments",
                 algorithm.fragments,
                 f"at least 1 for each of {count} syncers",
             )
         for name in ("quorum", "min_learners"):
             if getattr(algorithm, name) == "all" and self.learners is None:
-                _fail(
+                raise refuse(
                     f"algorithm.{name}",
                     "all",
                     "an integer when `learners` is not given",
@@ -410,12 +430,14 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
                 )
         slots = self.num_data_slots
         if self.learners is not None and self.learners > slots:
-            _fail("algorithm.max_learners", slots, f"at least learners = {self.learners}")
+            raise refuse("algorithm.max_learners", slots, f"at least learners = {self.learners}")
         most = self.learners or slots
         if self.quorum > most:
-            _fail("algorithm.quorum", algorithm.quorum, f"1 to {most} (the learners), or all")
+            raise refuse(
+                "algorithm.quorum", algorithm.quorum, f"1 to {most} (the learners), or all"
+            )
         if self.min_learners > most:
-            _fail("algorithm.min_learners", self.min_learners, f"1 to {most} (the learners)")
+            raise refuse("algorithm.min_learners", self.min_learners, f"1 to {most} (the learners)")
 
     def for_steps(self, steps: int | None, parameters: float = 0) -> SyncerConfig:
         """With the settings that are still open, for learners of so many steps (None: unknown) and
@@ -432,36 +454,34 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     def for_join(self, join: Join) -> SyncerConfig:
         """With the settings that are still open, for a run that begins with this learner."""
-        config, (least, most) = self, GPU_MEMORY_GB
+        config = self
+        least, most = GPU_MEMORY_GB
         if "fragments" in self.undecided and self.gpu_memory_gb is None:
             # One that has been in the run knows the GPU that the run was decided for.
             said = join.config.get("gpu_memory_gb") if join.config else join.gpu_memory_gb
             if isinstance(said, int | float) and least <= said <= most:
                 config = msgspec.structs.replace(self, gpu_memory_gb=float(said))
-        trained = sum(math.prod(one.shape) for one in join.tensors if one.is_trained)
+        trained = sum(math.prod(tensor.shape) for tensor in join.tensors if tensor.is_trained)
         return config.for_steps(join.max_steps, trained)
 
     def as_before(self, config: Mapping[str, Any]) -> SyncerConfig:
-        """With what an earlier start of the run has chosen; `config`: its `to_dict`. Raises
-        ValueError where learners that go on would do otherwise than this says."""
-        before = msgspec.to_builtins(AlgorithmConfig()) | config["algorithm"]  # with newer settings
-        found = self._decided({name: automatic.value_of(before, name) for name in self.undecided})
-        began = {name: config["algorithm"].get(name, old) for name, old in IF_NOT_STORED.items()}
-        found = msgspec.structs.replace(
-            found,
-            algorithm=msgspec.structs.replace(found.algorithm, **began),
-            gpu_memory_gb=self.gpu_memory_gb or config.get("gpu_memory_gb"),
-        )
-        for name in ("average_tensors", "weights", "merge", "codec"):  # these stay as they were
-            if getattr(found.algorithm, name) == AUTO:
-                kept = msgspec.structs.replace(found.algorithm, **{name: before[name]})
-                found = msgspec.structs.replace(found, algorithm=kept)
-        for name in OF_LEARNERS:
+        """With what `auto` has stood for in an earlier start of the run, whose settings these are.
+
+        Raises SettingError if a setting differs that a resumed run cannot change.
+        """
+        before = defaults_of(AlgorithmConfig) | migrate_settings(config)["algorithm"]
+        kept = {name: automatic.value_of(before, name) for name in self.undecided}
+        for name in ("average_tensors", "weights", "merge", "apply", "codec"):
+            if getattr(self.algorithm, name) == AUTO:
+                kept[name] = before[name]
+        found = self._decided(kept)
+        for name, reason in FIXED.items():
             now = getattr(found.algorithm, name)
             if now != before[name]:
-                fix = "Learners that go on with the run keep to it."
-                _fail(f"algorithm.{name}", now, f"{before[name]!r}, as the run began", fix)
-        return found
+                allowed = f"{before[name]!r}, as the run began"
+                raise refuse(f"algorithm.{name}", now, allowed, reason)
+        gpu_memory_gb = self.gpu_memory_gb or config.get("gpu_memory_gb")
+        return msgspec.structs.replace(found, gpu_memory_gb=gpu_memory_gb)
 
     def _decided(self, values: Mapping[str, Any]) -> SyncerConfig:
         chosen = automatic.with_values(msgspec.structs.asdict(self.algorithm), values)
@@ -549,7 +569,8 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain values for `load`, which JSON, YAML and msgpack can store."""
-        return msgspec.to_builtins(self)
+        values: dict[str, Any] = msgspec.to_builtins(self)
+        return values
 
     @classmethod
     def load(cls, values: Mapping[str, Any]) -> SyncerConfig:
@@ -557,26 +578,24 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
         The default preset is `paper` here, while the commands choose `auto`.
         """
-        values = migrate_settings(values)
+        values = migrate_given(values)
         algorithm = _mapping("algorithm", values.get("algorithm"), "algorithm: {preset: short_run}")
-        preset = algorithm.get("preset", PAPER)
-        if not isinstance(preset, str) or preset not in PRESETS:
-            _fail("algorithm.preset", preset, " | ".join(PRESETS))
+        preset = check_choice("algorithm.preset", algorithm.get("preset", PAPER), PRESETS)
         outer = _mapping("algorithm.outer", algorithm.get("outer"), "outer: {lr: 0.7}")
-        changed = PRESETS[preset]
+        changed = PRESETS[preset].values
         algorithm = {**changed, **algorithm, "preset": preset}
         if "_target_" not in outer:
             outer = {**AlgorithmConfig().outer, **changed.get("outer", {}), **outer}
         algorithm["outer"] = outer
         for name in ("fragments", "sync_every"):
             if isinstance(given := algorithm.get(name), str) and given != AUTO:
-                _fail(f"algorithm.{name}", given, "an integer, or auto")
-        if names := [one for one in automatic.NAMES if automatic.value_of(algorithm, one) == AUTO]:
+                raise refuse(f"algorithm.{name}", given, "an integer, or auto")
+        if names := [key for key in automatic.NAMES if automatic.value_of(algorithm, key) == AUTO]:
             given = values.get("undecided")  # stored settings have it beside momentum=auto
             earlier = given if isinstance(given, list | tuple) else ()
-            values["undecided"] = [one for one in automatic.NAMES if one in (*names, *earlier)]
+            values["undecided"] = [key for key in automatic.NAMES if key in (*names, *earlier)]
             placeholders = automatic.decide(algorithm, automatic.NAMES, None, None)
-            algorithm = automatic.with_values(algorithm, {one: placeholders[one] for one in names})
+            algorithm = automatic.with_values(algorithm, {key: placeholders[key] for key in names})
         config = read_struct(cls, values | {"algorithm": algorithm})
         if config.max_steps is None:
             return config
@@ -587,5 +606,5 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 def _mapping(name: str, value: Any, example: str) -> dict[str, Any]:
     if value is not None and not isinstance(value, Mapping):
-        _fail(name, value, "a mapping of settings", f"For example {example}.")
+        raise refuse(name, value, "a mapping of settings", f"For example {example}.")
     return dict(value or {})

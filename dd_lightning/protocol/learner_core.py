@@ -552,7 +552,7 @@ class LearnerCore:
         did, the learners' would drift apart. After the last step, ours are the newest.
         """
         is_turn = new == (held[0], held[1] + 1) and new[1] % 2 == 1
-        return self.algorithm.auto_version > 1 and (is_turn or self.finishing)
+        return is_turn or self.finishing
 
     def _write(
         self,
@@ -620,12 +620,10 @@ class LearnerCore:
             is_prompt = state.steps <= PROMPT_SHARE * algorithm.sync_every
             return "overwrite" if has_ours and is_prompt else "rebase"
         is_late = state.steps > LATE_SHARE * algorithm.sync_every
-        if algorithm.apply == AUTO and algorithm.auto_version > 1:
+        if algorithm.apply == AUTO:
             return "rebase" if has_ours and is_late and state.base else "overwrite"
         if message.coarse or state.version[1] < message.floor or state.is_rounded:
             return "overwrite"  # mixed in, stale or rounded values would be uploaded as work
-        if algorithm.apply == AUTO:
-            return "mix" if is_late else "overwrite"
         return algorithm.apply
 
     @property

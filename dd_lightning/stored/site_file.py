@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from dd_lightning.stored.settings import with_todays_classes
+from dd_lightning.stored.settings import migrate_settings, with_todays_classes
 
 FORMAT = 4
 KNOWN_FORMATS = range(1, FORMAT + 1)
@@ -17,8 +17,6 @@ def migrate_site_file(values: Mapping[str, Any]) -> dict[str, Any]:
     # Formats 1 and 2 had no `own`, which may still be absent.
     if values["format"] < 4:
         migrated.pop("length", None)
-        settings = migrated["settings"]
-        if isinstance(settings, dict) and isinstance(settings.get("algorithm"), dict):
-            # It said 2 in place of 3, for the sake of older learners. The syncer tells the truth.
-            settings["algorithm"].pop("auto_version", None)
+    if isinstance(migrated["settings"], dict):
+        migrated["settings"] = migrate_settings(migrated["settings"])
     return migrated | {"format": FORMAT}

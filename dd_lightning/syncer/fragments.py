@@ -127,12 +127,7 @@ class StoredFragments:
         if syncer_of(header.fragment, count) != index:
             raise PayloadError("fragment", f"{header.fragment} is stored by another syncer")
         if self._codec is None:
-            self._codec = PayloadCodec(
-                layout.tensors,
-                layout.fragments,
-                algorithm.codec,
-                keeps_length=algorithm.keeps_length,
-            )
+            self._codec = PayloadCodec(layout.tensors, layout.fragments, algorithm.codec)
         is_whole = isinstance(header, Initial)
         values = self._codec.open(header.fragment, header.payload, data, whole=is_whole)
         require_finite(values)

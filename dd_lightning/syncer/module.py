@@ -26,7 +26,6 @@ from dd_lightning.algorithm.merge import (
     MergedFragment,
     Move,
     WhitenedAverage,
-    length_gain,
     merge_buffers,
     merge_fragment,
     spectral_vectors,
@@ -37,12 +36,11 @@ from dd_lightning.algorithm.outer import (
     measure_step,
     step_in_pieces,
 )
-from dd_lightning.algorithm.sums import Scaled, Source, computed, products
+from dd_lightning.algorithm.sums import Source, computed, products
 from dd_lightning.crash_points import reach
 from dd_lightning.protocol.actions import Merge, MergeResult, WriteCheckpoint
 from dd_lightning.protocol.config import AUTO, AlgorithmConfig, SyncerConfig
 from dd_lightning.protocol.defaults.merge_choice import rule_of
-from dd_lightning.protocol.defaults.merge_cost import shape_rule_of
 from dd_lightning.protocol.delivery.downloads import KEPT_CHANGES
 from dd_lightning.protocol.delivery.kept_versions import KEPT_VERSIONS
 from dd_lightning.protocol.layout import Layout, fragments_of
@@ -173,17 +171,12 @@ class Merger:
         self._algorithm = algorithm
         self._is_auto = algorithm.merge == AUTO
         self._never_waits = algorithm.wait == "never"
-        self._is_since_version_3 = algorithm.auto_version >= 3
-        weighs_steps = algorithm.shares_clock and algorithm.weights != "uniform"
-        self._makes_up_for_slow = weighs_steps and not self._is_since_version_3
         self._steps_in_pieces = "_target_" not in algorithm.outer
         self._threads = threads
         self._is_one_of_several = part[1] > 1
         self._heard = deque() if heard is None else heard
         layout = theta.layout
-        self._codec = PayloadCodec(
-            layout.tensors, layout.fragments, algorithm.codec, keeps_length=algorithm.keeps_length
-        )
+        self._codec = PayloadCodec(layout.tensors, layout.fragments, algorithm.codec)
         self._codec.warm_up()
         self.published = dict(sorted((published or {}).items()))
         own = fragments_of(part, len(versions))
@@ -255,13 +248,13 @@ class Merger:
             gradients, agreement, cosine, outer_norm = merged
             if self._algorithm.outer.get("momentum") == AUTO:
                 weights = [one.contribution.weight for one in weighty]
-                whitened = self._is_since_version_3 and isinstance(self._rule, WhitenedAverage)
+                whitened = isinstance(self._rule, WhitenedAverage)
                 momentum = auto_momentum(weights, job.version[1], whitened)
                 optimizer.param_groups[0]["momentum"] = momentum
         outer_step = measure_step(optimizer, parameters, gradients)
         steps = self._step(optimizer, parameters, gradients)
         if weighty:
-            self.theta.put_buffers(_merged_buffers(weighty, theta, values, self._algorithm))
+            self.theta.put_buffers(_merged_buffers(weighty, theta, values))
         published = before
         if candidates:  # a merge that refused everyone makes no version
             theta = self.theta.fragment(job.fragment)  # with what is no longer frozen
@@ -340,7 +333,7 @@ class Merger:
         newest = self.published[job.fragment]
         if header.bits or header.base == newest.version:
             # with the same objects, v is bitwise the learner's own difference
-            base = {**held, **start_of_work(contribution, newest, job, self._algorithm)}
+            base = {**held, **start_of_work(contribution, newest, job)}
         else:
             base = newest.at(header.base)
         is_delta = header.payload.kind == "delta"
@@ -369,14 +362,7 @@ class Merger:
             compared=compared,
             threads=self._threads,
             context=context,
-            shape_rule=shape_rule_of(self._algorithm),
         )
-        held = [one.contribution for one in candidates]
-        steps, weights = [one.header.steps for one in held], [one.weight for one in held]
-        gain = length_gain(steps, weights) if self._makes_up_for_slow else 1.0
-        if gain != 1:
-            longer = {name: Scaled(one, gain) for name, one in merged.gradients.items()}
-            return merged._replace(gradients=longer, norm=gain * merged.norm)
         return merged._replace(norm=candidates[0].norm) if len(candidates) == 1 else merged
 
     def _step(
@@ -418,7 +404,6 @@ def _merged_buffers(
     candidates: list[Candidate],
     theta: Mapping[str, Tensor],
     held: Mapping[str, Tensor],
-    algorithm: AlgorithmConfig,
 ) -> dict[str, Tensor]:
     """Averages of all that the outer optimizer does not move, over the learners that sent it.
 
@@ -431,9 +416,7 @@ def _merged_buffers(
         for one in candidates
     ]
     weights = [one.contribution.weight for one in candidates]
-    merged = merge_buffers(values, weights)
-    if algorithm.auto_version > 1:
-        merged |= spectral_vectors(values, weights)
+    merged = merge_buffers(values, weights) | spectral_vectors(values, weights)
     for name in moved:
         senders = [one for one in candidates if name in one.contribution.values]
         moves = [

@@ -40,9 +40,7 @@ class _Halfway:
         torch.lerp(self._first[index], self._other[index], 0.5, out=out)
 
 
-def start_of_work(
-    upload: Contribution, newest: Published, job: Merge, algorithm: AlgorithmConfig
-) -> dict[str, Source]:
+def start_of_work(upload: Contribution, newest: Published, job: Merge) -> dict[str, Source]:
     """Return the tensors that an upload is added to, where they are not the newest version's.
 
     A coarse copy lacks a part of the last merges, which later downloads bring. If rounds are rare,
@@ -52,8 +50,7 @@ def start_of_work(
     copy = newest.copies.held.get(upload.learner)
     header = upload.header
     assert isinstance(header, ContributionHeader)
-    is_long = job.stretch > 1 and algorithm.auto_version > 1
-    if not (is_long and copy and header.bits and header.base == newest.version):
+    if not (job.stretch > 1 and copy and header.bits and header.base == newest.version):
         return {}
     main = newest.values
     return {

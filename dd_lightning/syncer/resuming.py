@@ -16,10 +16,9 @@ import msgspec
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import REPLACED, SettingError
-from dd_lightning.protocol.admission import FIXED
-from dd_lightning.protocol.config import AUTO, IF_NOT_STORED, SyncerConfig
+from dd_lightning.protocol.config import AUTO, FIXED, SyncerConfig
 from dd_lightning.protocol.defaults import automatic
-from dd_lightning.stored.settings import migrate_settings
+from dd_lightning.stored.settings import migrate_given, migrate_settings
 from dd_lightning.syncer.checkpoints import read_config
 from dd_lightning.syncer.folder import (
     Started,
@@ -33,7 +32,6 @@ from dd_lightning.syncer.parts import newest_whole
 
 log = logging.getLogger(__name__)
 GLANCE_S = 5.0  # where the syncer can start without it
-UNTIL_0_2 = {"checkpoint_history": 0, "mirror_every_s": 0.0}  # how runs without these behaved
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +112,7 @@ def still_given(past: Past) -> dict[str, Any]:
 
     Release 0.1 stored such settings even if it then refused them.
     """
-    given = migrate_settings(past.started.settings) if past.started else {}
+    given = migrate_given(past.started.settings) if past.started else {}
     if past.config is not None and isinstance(algorithm := given.get("algorithm"), dict):
         given["algorithm"] = {k: v for k, v in algorithm.items() if k not in (*FIXED, "preset")}
     return given
@@ -130,7 +128,8 @@ def continued(before: Mapping[str, Any], given: Mapping[str, Any]) -> SyncerConf
         ValueError: a setting is wrong, or may not change.
     """
     before = migrate_settings(before)
-    values = overlay({**UNTIL_0_2, **before}, given)
+    given = migrate_given(given)
+    values = overlay(before, given)
     ran_with = before["algorithm"]
     preset = ran_with["preset"]
     if isinstance(algorithm := values["algorithm"], dict):
@@ -141,15 +140,6 @@ def continued(before: Mapping[str, Any], given: Mapping[str, Any]) -> SyncerConf
             values["algorithm"] = given["algorithm"]
     max_steps = SyncerConfig.load(values).max_steps
     config = SyncerConfig.load(values | {"max_steps": None}).as_before(before)
-    for name in IF_NOT_STORED:
-        new = values["algorithm"].get(name)
-        old = getattr(config.algorithm, name)
-        if new not in (None, old):
-            raise refuse(f"algorithm.{name}", new, f"{old!r}, as the run began")
-    for name, now in config.to_dict()["algorithm"].items():
-        if name in FIXED and now != ran_with.get(name, now):
-            fix = "The global weights are split by it."
-            raise refuse(f"algorithm.{name}", now, f"{ran_with[name]!r}, as the run began", fix)
     algorithm = msgspec.structs.replace(config.algorithm, preset=preset)
     config = msgspec.structs.replace(config, algorithm=algorithm, max_steps=max_steps)
     algorithm = msgspec.structs.replace(algorithm, outer=_outer_step(config, before, given))
@@ -165,7 +155,7 @@ def _outer_step(config: SyncerConfig, before: Mapping[str, Any], given: Mapping[
     names = asked + [name for name in said if said[name] is None and now["preset"] == AUTO]
     has_changed = (
         any(now[name] != before["algorithm"][name] for name in ("merge", "outer"))
-        or (now["auto_version"] > 1 and config.max_steps != before.get("max_steps"))
+        or config.max_steps != before.get("max_steps")
         or (asked and automatic.steps_along_average(now))  # `auto` may be new; it needs no length
     )
     if not has_changed or "_target_" in now["outer"]:

@@ -17,7 +17,8 @@ from omegaconf.errors import OmegaConfBaseException
 from dd_lightning.algorithm.checks import check_choice, refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
-from dd_lightning.protocol.config import AUTO, PRESETS, SyncerConfig
+from dd_lightning.protocol.config import AUTO, SyncerConfig
+from dd_lightning.protocol.defaults.presets import PRESETS
 from dd_lightning.records.tape import SUMMARY, TAPE
 from dd_lightning.settings.yaml_files import parse_yaml, read_checked
 from dd_lightning.syncer.flags import make_parser

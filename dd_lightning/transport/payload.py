@@ -197,7 +197,6 @@ class PayloadCodec:
         fragments: names of the tensors in each fragment.
         codec: the run's setting `algorithm.codec`.
         threads: that encode a learner's uploads and decode its downloads. They change no byte.
-        keeps_length: `AlgorithmConfig.keeps_length`. Decoding does not depend on it.
     """
 
     def __init__(
@@ -206,14 +205,10 @@ class PayloadCodec:
         fragments: Sequence[Sequence[str]],
         codec: Any,
         threads: int = 1,
-        keeps_length: bool = False,
     ) -> None:
         self.threads = threads
-        self._keeps_length = keeps_length
-        self.codec = codec_of_uploads(resolve("algorithm.codec", codec, CODECS), keeps_length)
-        self._of_changes = (
-            codec_of_downloads(self.codec, keeps_length) if self.makes_up else BFloat16Codec()
-        )
+        self.codec = codec_of_uploads(resolve("algorithm.codec", codec, CODECS))
+        self._of_changes = codec_of_downloads(self.codec) if self.makes_up else BFloat16Codec()
         self._fragments = fragments
         self._shapes = {tensor.name: tensor.shape for tensor in tensors}
         # not in every payload, and not by the run's codec but for `Payload.unfrozen`
@@ -231,7 +226,7 @@ class PayloadCodec:
     def _with(self, codec: Codec) -> PayloadCodec:
         other = copy.copy(self)
         other.codec = codec
-        other._of_changes = codec_of_downloads(codec, self._keeps_length)
+        other._of_changes = codec_of_downloads(codec)
         return other
 
     def in_bits(self, bits: int) -> PayloadCodec:

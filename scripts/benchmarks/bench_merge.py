@@ -233,9 +233,7 @@ def bench_billion(learners: int, threads: int, fragments: int, all_strips: Seque
         side.merge("rda_rows")  # loads the kernels, and touches the momentum's memory
         for strips, n in times:
             tile = cost.tile(strips or 1)
-            choice = Choice(
-                strips, tile, has_bf16_products() and tile >= LEAST_BF16_TILE, "average"
-            )
+            choice = Choice(strips, tile, has_bf16_products() and tile >= LEAST_BF16_TILE)
             times[strips, n] += merge_times(side, choice, n)
             rates.append(2 * len(square) ** 3 / cpu_seconds(lambda: square @ square, 1))
         del side

@@ -73,7 +73,6 @@ HEURISTICS = {
     "outer_step": Removal(GOOD, {tuning.OUTER_RATE: 1.0, tuning.OUTER_MOMENTUM: 0.0}),
     "whitening": Removal(GOOD, {"algorithm.merge": "average"}),
     "strips": Removal("busy_syncer", {"algorithm.merge": "average"}),
-    "slow_length": Removal("slow_machine", patches={"syncer.module.length_gain": lambda *_: 1.0}),
     "head_start": Removal("slow_machine", patches={"protocol.bandwidth.head_start.SLOW": 1e9}),
     "grace": Removal("uneven_steps", {"algorithm.grace_rule": "none"}),
     "probes": Removal("pause_without_slack", patches={"algorithm.grace.PROBE_SAMPLES": 0}),

@@ -86,7 +86,6 @@ CHANGES = {
         "no `outer_step`", {**_DEFAULT, **HEURISTICS["outer_step"].settings}, "default"
     ),
     "slow_machine": Arm("two learners, one at a third of the speed", _SLOW, "alone"),
-    "slow_length": Arm("no `slow_length`", _SLOW | {WITHOUT: "slow_length"}, "slow_machine"),
     "head_start": Arm("no `head_start`", _SLOW | {WITHOUT: "head_start"}, "slow_machine"),
     "late_merges": Arm("two learners with a round trip of eight steps", _LATE, "alone"),
     "late_apply": Arm(

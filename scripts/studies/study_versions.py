@@ -2,9 +2,8 @@
 
 python scripts/studies/study_versions.py [--cases long two_bits] [--show] [--publish]
 
-Learners train the tiny GPT of `study_tasks.py` under both values of `algorithm.auto_version`. Each
-case brings one of their differences into play. Stored runs are not made again, so it can be
-interrupted.
+Learners train the tiny GPT of `study_tasks.py` under both versions. Each case brings one of their
+differences into play. The runs of version 2 are stored, and only release 0.9.0 can make them.
 """
 
 from __future__ import annotations

@@ -105,7 +105,6 @@ def moves_of(info, updates, steps, merges=1, **settings):
     [
         ({"merge": "whitened_average"}, 16, 16**0.75),
         ({"merge": "whitened_average"}, 1, 1),
-        ({"merge": "whitened_average", "auto_version": 2}, 16, 16**0.5),
         ({"merge": "average"}, 16, 16**0.5),
         ({"merge": "whitened_average", "outer": {"lr": 0.7, "momentum": 0.5}}, 16, 0.7 / 0.5),
     ],
@@ -116,13 +115,12 @@ def test_whitened_merges_of_a_new_run_go_farther(settings, learners, gain):
     assert move.mean().item() == pytest.approx(gain, rel=1e-3)
 
 
-@pytest.mark.parametrize(("auto_version", "expected"), [(3, 22), (2, 24)])
-def test_only_older_runs_make_up_for_a_slow_learner(auto_version, expected):
+def test_a_slow_learner_does_not_lengthen_the_merge():
     steps = [24, 24, 6]  # weighted by themselves, their mean is 22
     updates = [torch.full((4,), float(count)) for count in steps]
-    settings = {"outer": {"lr": 1.0, "momentum": 0.0}, "auto_version": auto_version}
+    settings = {"outer": {"lr": 1.0, "momentum": 0.0}}
     move = moves_of(TensorInfo("w", (4,)), updates, steps, **settings)
-    assert move.mean().item() == pytest.approx(expected)
+    assert move.mean().item() == pytest.approx(22)
 
 
 @pytest.mark.parametrize(
@@ -136,7 +134,3 @@ def test_each_projection_of_a_fused_weight_is_whitened_as_if_it_stood_alone(name
     alone = [moves_of(TensorInfo("w", (8, 16)), pair, [24, 24], **settings) for pair in pairs]
     fused = moves_of(TensorInfo(name, shape), updates, [24, 24], **settings)
     torch.testing.assert_close(fused, torch.stack(alone).view(shape))
-
-    older = moves_of(TensorInfo(name, shape), updates, [24, 24], auto_version=2, **settings)
-    unknown = moves_of(TensorInfo("w", shape), updates, [24, 24], **settings)
-    assert torch.equal(older, unknown)

@@ -250,7 +250,7 @@ def test_a_site_file_opens_with_all_its_fields(release):
     now = msgspec.to_builtins(file)
     del then["format"]
     then.pop("length", None)  # nothing read it
-    then["settings"]["algorithm"].pop("auto_version", None)  # the syncer tells it
+    then["settings"]["algorithm"].pop("auto_version", None)  # a former setting
     assert within(then, now) and file.experiment.trainer["max_steps"] == STEPS
     del now["settings"]["algorithm"]["sync_every"]
     assert not within(then, now), "a lost field must be noticed"

@@ -120,5 +120,6 @@ def test_the_mirror_has_its_interval_and_gets_snapshots_at_once(monkeypatch):
 def test_a_run_of_0_2_0_keeps_its_use_of_disk_and_mirror_unless_told():
     new = ("checkpoint_history", "keep_every_tokens", "mirror_every_s")
     before = {name: value for name, value in DEFAULT.to_dict().items() if name not in new}
+    del before["format"]
     assert [getattr(continued(before, {}), name) for name in new] == [0, None, 0]
     assert continued(before, {"checkpoint_history": 5}).checkpoint_history == 5

@@ -30,10 +30,10 @@ def share_along(update, found):
     return float((found.double() * update).sum() / update.double().square().sum())
 
 
-def merger_after(uploads, codec, upload_codec, auto_version):
+def merger_after(uploads, codec, upload_codec):
     """Return a merger that began at zero, and has merged each of these in a round of its own."""
     settings = {"fragments": 1, "codec": codec, "outer": {"lr": 1.0, "momentum": 0.0}}
-    settings |= {"max_norm_ratio": None, "auto_version": auto_version}
+    settings |= {"max_norm_ratio": None}
     algorithm = SyncerConfig.load({"algorithm": settings}).algorithm
     theta = Theta(build_layout([TensorInfo("w", SHAPE)], algorithm), {"w": torch.zeros(SHAPE)})
     merger = Merger(theta, algorithm, [(1, 0)])
@@ -49,14 +49,13 @@ def merger_after(uploads, codec, upload_codec, auto_version):
     return merger
 
 
-def uploaded(update, name, auto_version=3):
-    algorithm = SyncerConfig.load({"algorithm": {"auto_version": auto_version}}).algorithm
-    codec = PayloadCodec([TensorInfo("w", SHAPE)], [["w"]], name, 1, algorithm.keeps_length).codec
+def uploaded(update, name):
+    codec = PayloadCodec([TensorInfo("w", SHAPE)], [["w"]], name).codec
     return CODECS[codec.name].decode(codec.encode(update), SHAPE, torch.float32)
 
 
-def downloaded(update, name, auto_version=3):
-    return -merger_after([update], name, "none", auto_version).held()["w"]
+def downloaded(update, name):
+    return -merger_after([update], name, "none").held()["w"]
 
 
 def normal(seed):
@@ -80,14 +79,9 @@ def test_one_bit_keeps_the_length_of_downloads_only():
     assert share_along(update, uploaded(update, "int1")) == pytest.approx(2 / math.pi, abs=0.01)
 
 
-@pytest.mark.parametrize("sent", [uploaded, downloaded])
-def test_a_run_of_an_older_version_keeps_its_bits(sent):
-    assert torch.equal(sent(normal(0), "int2", auto_version=2), rounded(CODECS["int2"], normal(0)))
-
-
 @given(seed=SEEDS, skew=st.integers(0, 30), name=st.sampled_from(list(CODECS)))
 def test_a_downloads_error_is_no_longer_than_it_however_few_numbers_are_large(seed, skew, name):
     numbers = torch.randn(256, generator=torch.Generator().manual_seed(seed))
     change = numbers.sign() * numbers.abs() ** skew
-    error = change - rounded(codec_of_downloads(CODECS[name], True), change)
+    error = change - rounded(codec_of_downloads(CODECS[name]), change)
     assert error.double().norm() <= 1.001 * change.double().norm()

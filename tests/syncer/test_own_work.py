@@ -54,15 +54,13 @@ def test_a_learner_that_has_drifted_cannot_decide_a_merge():
 
 
 @pytest.mark.parametrize(
-    ("stretch", "auto_version", "learner", "taken_back"),
-    [(8.0, 2, "thin", 0.5), (1.0, 2, "thin", 0), (8.0, 1, "thin", 0), (8.0, 2, "other", 0)],
+    ("stretch", "learner", "taken_back"),
+    [(8.0, "thin", 0.5), (1.0, "thin", 0), (8.0, "other", 0)],
 )
 def test_half_of_what_a_coarse_copy_lacks_is_given_up_if_rounds_are_rare(
-    stretch, auto_version, learner, taken_back
+    stretch, learner, taken_back
 ):
-    config = config_of(
-        codec="auto", merge="average", max_norm_ratio=None, auto_version=auto_version
-    )
+    config = config_of(codec="auto", merge="average", max_norm_ratio=None)
     module = module_of(config, versions=[(1, 30)] * 2)
     theta = {n: t.detach() for n, t in module.merger.theta.fragment(0).items() if t.requires_grad}
 

@@ -15,7 +15,8 @@ from dd_lightning.algorithm.checks import (
 )
 from dd_lightning.algorithm.merge import RadialDirectional
 from dd_lightning.algorithm.outer import check_outer
-from dd_lightning.protocol.config import PRESETS, AlgorithmConfig, SyncerConfig
+from dd_lightning.protocol.config import AlgorithmConfig, SyncerConfig
+from dd_lightning.protocol.defaults.presets import PRESETS
 
 pytestmark = pytest.mark.unit
 
@@ -38,7 +39,9 @@ def test_every_preset_resolves_and_holds_only_what_differs(name):
     resolve("fragmentation", settings.fragmentation, FRAGMENTERS)
     resolve("codec", settings.codec, CODECS)
     check_outer(settings.outer)
-    assert all(getattr(AlgorithmConfig(), key) != value for key, value in PRESETS[name].items())
+    assert all(
+        getattr(AlgorithmConfig(), key) != value for key, value in PRESETS[name].values.items()
+    )
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ import pytest
 
 from dd_lightning.algorithm import contribution_weight, token_weight
 from dd_lightning.algorithm.grace import GraceEstimator
-from dd_lightning.algorithm.merge import length_gain
 
 pytestmark = pytest.mark.unit
 
@@ -51,16 +50,6 @@ def test_the_paper_s_grace_window(overlap, quorum_s, sync_s, safety, cap_steps, 
     grace.quorum.add(quorum_s)
     grace.sync.add(sync_s)
     assert grace.window(1.0, 1.0, []) == pytest.approx(seconds, abs=1e-12)
-
-
-@pytest.mark.parametrize("steps", [[24], [24, 8], [24, 24, 24, 8], [24, 24, 3, 12]])
-def test_slow_learners_on_the_same_way_do_not_shorten_the_update(steps):
-    mean = sum(one * one for one in steps) / sum(steps)  # equal batches: weights are the steps
-    assert length_gain(steps, steps) * mean == pytest.approx(24)
-
-
-def test_usual_steps_and_a_light_fast_learner_leave_the_length_alone():
-    assert length_gain([23, 22, 24], [23.0, 22.0, 24.0]) == length_gain([24, 96], [9.0, 1.0]) == 1
 
 
 @pytest.mark.parametrize("rule", ["proportional", "auto"])

@@ -70,11 +70,11 @@ def test_one_of_lr_and_momentum_follows_the_other():
 
 @pytest.mark.parametrize("given", [{}, {"max_steps": 500}])
 def test_a_run_of_an_earlier_release_keeps_what_auto_meant(given):
-    stored = SyncerConfig.load({"algorithm": AUTO | {"auto_version": 1}, "max_steps": 500})
-    before = stored.to_dict()
-    del before["algorithm"]["auto_version"]
-    resumed = SyncerConfig.load({"algorithm": AUTO, **given}).as_before(before)
-    assert resumed.algorithm == stored.algorithm and resumed.algorithm.outer["momentum"] == 0.448
+    outer = {"lr": 0.7, "momentum": 0.448}
+    before = SyncerConfig.load({"algorithm": AUTO | {"outer": outer}, "max_steps": 500}).to_dict()
+    del before["format"]
+    resumed = SyncerConfig.load({"algorithm": AUTO, **given}).as_before(before).algorithm
+    assert (resumed.merge, resumed.apply, resumed.outer) == ("adaptive", "mix", outer)
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,8 @@ from dd_lightning.experiment.settings.site_settings import with_sites
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.learner import inner_of
 from dd_lightning.experiment.training.task import build_module, check_task
-from dd_lightning.protocol.config import PRESETS, AlgorithmConfig, SyncerConfig, Timeouts
+from dd_lightning.protocol.config import AlgorithmConfig, SyncerConfig, Timeouts
+from dd_lightning.protocol.defaults.presets import PRESETS
 from dd_lightning.tasks.text.gpt import Block
 
 pytestmark = pytest.mark.unit

@@ -38,7 +38,7 @@ def resolved(*overrides):
 WRONG = [
     ("learners=0", "learners is 0; allowed: an integer >= 1"),
     ("learners=two", "learners is 'two'"),
-    ("learners=201", "learners is 201; allowed: an integer <= 200"),
+    ("learners=201", "learners is 201; allowed: an integer >= 1 and <= 200"),
     ("seed=-1", "seed is -1"),
     ("mode=other", "mode is 'other'; allowed: processes \\| simulate"),
     ("trainer.max_steps=-5", "trainer.max_steps is -5"),
@@ -76,7 +76,7 @@ WRONG = [
     ("learner.overrides={1: {seed: 3}}", "learner.overrides.1.seed"),
     ("+trainer.max_step=3", "trainer.max_step is not .*Did you mean trainer.max_steps"),
     ("trainer.limit_train_batches=-2", "trainer is .*refused by Lightning"),
-    ("network.bandwidth_scale=0", "network.bandwidth_scale is 0; allowed: a number > 0.0"),
+    ("network.bandwidth_scale=0", "network.bandwidth_scale is 0; allowed: a number > 0"),
     ("task.module.gpt.heads=7", "task.module: .*heads"),
     ("task.data.batch_size=0", "task.data.batch_size is 0"),
     ("task.data.source=web", "task.data.source is 'web'"),
@@ -164,7 +164,7 @@ def test_a_shorter_wait_that_has_no_effect_is_said():
 
 def test_restarts_are_an_integer_or_auto():
     assert check_settings(resolved()).max_restarts == 0  # auto, and nobody is killed
-    with pytest.raises(ValueError, match=r"launcher\.max_restarts is 'all'; allowed: int \| auto"):
+    with pytest.raises(ValueError, match=r"launcher\.max_restarts is 'all'; allowed: .* or auto"):
         check_settings(resolved("launcher.max_restarts=all"))
 
 

@@ -255,17 +255,16 @@ def test_apply_modes_and_their_counters(mode, value, steps, tokens, merged):
 
 
 @pytest.mark.parametrize(
-    ("number", "auto_version", "has_finished", "expected"),
+    ("number", "has_finished", "expected"),
     [
-        (1, 2, False, 4.0),
-        (2, 2, False, 11.0),
-        (3, 2, False, 11.0),  # it has skipped the version whose buffers it was to take
-        (2, 2, True, 4.0),
-        (1, 1, False, 11.0),  # a run of 0.5.0 keeps its arithmetic
+        (1, False, 4.0),
+        (2, False, 11.0),
+        (3, False, 11.0),  # it has skipped the version whose buffers it was to take
+        (2, True, 4.0),
     ],
 )
-def test_every_second_rebase_keeps_the_buffers(number, auto_version, has_finished, expected):
-    algorithm = {"apply": "rebase", "auto_version": auto_version}
+def test_every_second_rebase_keeps_the_buffers(number, has_finished, expected):
+    algorithm = {"apply": "rebase"}
     core, values = make(buffers=frozenset({"p0.var"}), algorithm=algorithm)
     values.tensors[0]["p0.var"] += 3
     step(core, values)

@@ -12,14 +12,13 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.records.loggers import close_logs, follow_tape
 from dd_lightning.records.running_summary import read_record, read_results
 from dd_lightning.records.summary import write_summary
 from dd_lightning.records.tape import FIGURES, SUMMARY, TAPE, TapeWriter
 from dd_lightning.records.whole_run import is_one_syncer, other_syncers, whole_summary
+from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import read_started
 from dd_lightning.syncer.status import without_paths
 
@@ -78,7 +77,7 @@ def _finish_loggers(folder: Path, loggers: Mapping[str, Mapping[str, Any]]) -> N
     A logger that the syncer's process has never begun gets the whole tape: a data-parallel run has
     no syncer.
     """
-    config = without_paths(yaml.safe_load((folder / CONFIG).read_text()))
+    config = without_paths(read_stored(folder / CONFIG))
     began = read_started(folder / "syncer")
     wall_s = began.wall_s if began is not None else (folder / CONFIG).stat().st_mtime
     run_id = began.run_id if began is not None else f"{config['mode']}-{config['seed']}"

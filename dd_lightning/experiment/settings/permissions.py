@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 
 from dd_lightning.experiment.settings.site_settings import DATA_FILES, OVERRIDABLE
 from dd_lightning.experiment.settings.syncer_settings import ALIASES, MAX_STEPS
-from dd_lightning.protocol.config import FIXED, IF_NOT_STORED
+from dd_lightning.protocol.config import FIXED
 
 
 class May(Flag):
@@ -73,7 +73,7 @@ PERMISSIONS: dict[str, May] = {
     "learner.share": May.SEND | May.JOIN,  # The launcher derives it from the sites' data.
     **dict.fromkeys(OVERRIDABLE, May.JOIN),
     # The syncer. A resume keeps all that the learners, their data or the checkpoints depend on.
-    **{f"algorithm.{key}": May.SEND for key in (*FIXED, *IF_NOT_STORED)},
+    **{f"algorithm.{key}": May.SEND for key in FIXED},
     "algorithm.preset": May.SEND,
     "algorithm.max_learners": May.SEND,
     "algorithm.outer._target_": May.SEND,

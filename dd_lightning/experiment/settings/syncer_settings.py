@@ -31,6 +31,7 @@ MAX_STEPS = "trainer.max_steps"  # a task's length; that of a script is `syncer.
 _OF_SYNCERS = "It follows from syncers=N."
 REFUSED = {  # fields that the group does not take, and what to do instead
     **{name: f"Give it as {name}, without `{GROUP}.`." for name in SHARED},
+    "format": "",
     "shard": _OF_SYNCERS,
     "other_shards": _OF_SYNCERS,
     "planned": "It follows from launcher.sites.",

@@ -47,13 +47,13 @@ from dd_lightning.experiment.settings.syncer_settings import syncer_config, with
 from dd_lightning.host.disks import is_on_network_disk
 from dd_lightning.protocol.config import (
     AUTO,
-    PRESETS,
     STAY_UNTIL_STOPPED_S,
     AlgorithmConfig,
     SyncerConfig,
     Timeouts,
 )
 from dd_lightning.protocol.defaults import automatic
+from dd_lightning.protocol.defaults.presets import PRESETS
 from dd_lightning.protocol.saving.checkpoint_interval import automatic_interval_s
 from dd_lightning.records.loggers import LOGGER_KINDS, check_loggers
 from dd_lightning.settings.nested import merged
@@ -259,6 +259,7 @@ class Experiment(Struct, frozen=True, kw_only=True):
     merge_threads: Any = None  # an alias of syncer.merge_threads
     syncer: dict[str, Any] | None = None  # see syncer_settings.py
     syncers: AtLeast1 = 1
+    format: int = 2
 
     def __post_init__(self) -> None:
         check_trainer(self.trainer)
@@ -495,7 +496,7 @@ def _protocol_settings(values: Mapping[str, Any]) -> dict[str, Any]:
     if not is_data_parallel(values):
         return values["algorithm"]
     own = {"max_learners": values["algorithm"]["max_learners"]}
-    return to_builtins(AlgorithmConfig()) | PRESETS["diloco"] | own | {"preset": "diloco"}
+    return to_builtins(AlgorithmConfig()) | PRESETS["diloco"].values | own | {"preset": "diloco"}
 
 
 def _check_data_parallel(values: dict[str, Any]) -> dict[str, Any]:

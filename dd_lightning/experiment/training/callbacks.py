@@ -8,8 +8,6 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any
 
-import yaml
-
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.chaos import FaultPlan
 from dd_lightning.experiment.settings.simulated import STEPS
@@ -18,6 +16,7 @@ from dd_lightning.experiment.training.faults.callback import FaultCallback
 from dd_lightning.learner.lightning import Callback, LightningModule, Trainer
 from dd_lightning.learner.loops.trainer_loops import UncopiedCallback
 from dd_lightning.settings.reading import read_struct
+from dd_lightning.settings.yaml_files import read_stored
 
 
 def callbacks_of_run(values: Mapping[str, Any], learner: str, folder: Path) -> list[Callback]:
@@ -56,7 +55,7 @@ class AddCallbacks(Callback):
     def on_joined(self, trainer: Trainer) -> None:
         """Called by our strategy."""
         learner = trainer.strategy.identity.learner  # type: ignore[attr-defined] (ours)
-        values = learner_values(yaml.safe_load(self._config.read_text()), learner)
+        values = learner_values(read_stored(self._config), learner)
         trainer.callbacks += callbacks_of_run(
             values, learner, self._config.parent / "learners" / learner
         )

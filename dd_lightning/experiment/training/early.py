@@ -18,11 +18,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
 from dd_lightning.experiment.settings.tree import at_home, learner_values
 from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.yaml_files import read_stored
 
 # The keys of the JSON lines that this program and `task` print for the launcher.
 REFUSED = "refused"  # the message about a wrong setting
@@ -42,7 +41,7 @@ def package_of(settings: Mapping[str, Any]) -> str | None:
 
 def main(config: Path) -> int:
     """Check the task, and where a learner has settings of its own its task too; make the data."""
-    values = yaml.safe_load(config.read_text())
+    values = read_stored(config)
     try:
         is_local = (values.get("launcher") or {}).get("name", "local") == "local"
         for learner in (values.get("learner") or {}).get("overrides") or ():
@@ -83,6 +82,6 @@ def _function(settings: Mapping[str, Any], file: str, name: str) -> Callable[...
 
 
 if __name__ == "__main__":
-    mask_output(yaml.safe_load(Path(sys.argv[1]).read_text()))
+    mask_output(read_stored(Path(sys.argv[1])))
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     sys.exit(main(Path(sys.argv[1])))

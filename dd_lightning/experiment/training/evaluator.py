@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
-import yaml
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
@@ -36,6 +35,7 @@ from dd_lightning.protocol.messages import Extra
 from dd_lightning.records.quality import EXAMPLES
 from dd_lightning.records.tape import EVALUATIONS, TapeWriter, read_evaluations
 from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.stored.checkpoint import WholeCheckpoint
 from dd_lightning.syncer.best import kept_if_best
 from dd_lightning.syncer.folder import list_checkpoints
@@ -54,7 +54,7 @@ EXAMPLES_EVERY = 10  # the first so many evaluations have examples, then one in 
 def main(config: Path) -> None:
     """Evaluate as long as stdin is open, then the last checkpoint."""
     os.nice(NICE)
-    values, folder = yaml.safe_load(config.read_text()), config.absolute().parent
+    values, folder = read_stored(config), config.absolute().parent
     mask_output(values)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     evaluator, done = Evaluator(values, folder), newest_evaluated(folder)

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
-import yaml
 from lightning.fabric.plugins.environments import (
     ClusterEnvironment,
     LightningEnvironment,
@@ -67,6 +66,7 @@ from dd_lightning.records.data_account import ACCOUNT
 from dd_lightning.scheduler import DEVICES, is_started_again
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.reading import read_struct
+from dd_lightning.settings.yaml_files import read_stored
 
 log = logging.getLogger(__name__)
 SLOWEST_STORAGE = 50e6  # bytes a second
@@ -98,14 +98,10 @@ def main(argv: list[str] | None = None) -> None:
 
 
 def _stored_settings(file: Path) -> dict[str, Any]:
-    """Read by PyYAML's own rules, by which `launch` wrote them. Raises ValueError."""
+    """Read a launch's settings. Raises SettingError."""
     advice = "give the config.yaml in the folder of a `dd-lightning launch`."
-    try:
-        with file.open("rb") as stream:
-            values = yaml.safe_load(stream)
-    except (OSError, yaml.YAMLError) as error:
-        raise SettingError(f"{file} cannot be read ({error}); {advice}") from error
-    if not isinstance(values, dict) or not {"learner", "task", "trainer"} <= values.keys():
+    values = read_stored(file)
+    if not {"learner", "task", "trainer"} <= values.keys():
         raise SettingError(f"{file} does not hold an experiment's settings; {advice}")
     return values
 

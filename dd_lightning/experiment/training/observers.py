@@ -10,7 +10,7 @@ from typing import Any
 from dd_lightning.experiment.settings.tree import learner_values
 from dd_lightning.experiment.training.callbacks import callbacks_of_run
 from dd_lightning.learner.learner import Learner
-from dd_lightning.settings.yaml_files import read_yaml
+from dd_lightning.settings.yaml_files import read_stored
 
 
 class AsTrainer:
@@ -32,7 +32,7 @@ def observers_of(learner: Learner, config: Path) -> list[Callable[[], None]]:
     `config` is the path of the run's `config.yaml`.
     """
     name = learner.adapter.options.identity.learner
-    values = learner_values(read_yaml(config), name)
+    values = learner_values(read_stored(config), name)
     callbacks: list[Any] = callbacks_of_run(values, name, config.parent / "learners" / name)
     trainer = AsTrainer(learner)
     model = learner.model

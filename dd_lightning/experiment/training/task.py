@@ -19,7 +19,6 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
-import yaml
 from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from lightning.pytorch.utilities.exceptions import MisconfigurationException
@@ -40,7 +39,6 @@ from dd_lightning.experiment.settings.tree import (
     data_share,
     is_data_parallel,
     learner_values,
-    with_order,
 )
 from dd_lightning.experiment.training.early import AFTER_STDIN, FROZEN, PARAMETERS, REFUSED
 from dd_lightning.experiment.training.task_trainer import (
@@ -92,7 +90,7 @@ def build_data(
     """The data of `task.data`, for one learner's share of it (see `takes_slots`). Raises ValueError
     for a setting that it refuses."""
     share = {"data_slot": data_slot, "num_data_slots": num_data_slots}
-    values = with_order(at_home(values), "sequential")
+    values = at_home(values)
     return _build(values, "data", **(share if takes_slots(values) else {}))
 
 
@@ -273,7 +271,7 @@ def count_parameters(values: Mapping[str, Any]) -> tuple[int, int]:
 
 def main() -> int:
     """Check and prepare the run of a `config.yaml`; exit code 2 for a wrong setting."""
-    values = yaml.safe_load(Path(sys.argv[1]).read_text())
+    values = read_stored(Path(sys.argv[1]))
     mask_output(values)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     try:

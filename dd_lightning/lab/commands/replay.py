@@ -126,8 +126,6 @@ def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def _with_folders(config: dict[str, Any], file: Path) -> dict[str, Any]:
     """The tape's configuration, which names no folders or secrets; the run's own if that fits."""
-
-    from dd_lightning.protocol.config import IF_NOT_STORED
     from dd_lightning.syncer.mirror_seal import RECOVERY_KEY, code_in
     from dd_lightning.syncer.status import without_paths
 
@@ -135,8 +133,6 @@ def _with_folders(config: dict[str, Any], file: Path) -> dict[str, Any]:
     is_mirrored = (file.parent / RECOVERY_KEY).exists()  # so others may have written the tape
     if is_mirrored and (names := code_in(config) - code_in(known)):
         raise SettingError(f"the event log names code that {file} does not: {sorted(names)}.")
-    if known is not None and isinstance(known.get("algorithm"), dict):
-        known = {**known, "algorithm": IF_NOT_STORED | known["algorithm"]}
     return known if known is not None and is_record_of(config, without_paths(known)) else config
 
 

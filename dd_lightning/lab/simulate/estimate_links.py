@@ -253,13 +253,10 @@ class RoundTimes:
             latency += queued * self.interval_s / self._step_s
             lost = 1 - merged_share(latency, algorithm.sync_every, way.up, way.down)
             return lost * algorithm.sync_every / self.steady_h
-        if algorithm.apply == AUTO and algorithm.auto_version > 1:
+        if algorithm.apply == AUTO:
             return overwritten_steps(latency, LATE_SHARE * algorithm.sync_every) / self.steady_h
         lost = min(1.0, latency / self.steady_h)
-        is_late = latency > LATE_SHARE * algorithm.sync_every
-        if algorithm.apply == "mix" or (algorithm.apply == AUTO and is_late):
-            return (1 - algorithm.mix_alpha) * lost
-        return lost
+        return (1 - algorithm.mix_alpha) * lost if algorithm.apply == "mix" else lost
 
     def _fit_links(self) -> float:
         """Choose each link's bit width and share of the rounds, and return the round interval."""

@@ -14,7 +14,6 @@ from itertools import takewhile
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol.config import IF_NOT_STORED
 from dd_lightning.protocol.messages import Clock, RoundKey, Version
 from dd_lightning.records.tape import Event
 from dd_lightning.stored.settings import migrate_settings
@@ -173,7 +172,6 @@ class Script:
 
     def _read_config(self, config: Mapping[str, Any]) -> None:
         self.config = migrate_settings(config)
-        self.config["algorithm"] = IF_NOT_STORED | self.config.get("algorithm", {})
         if "task" not in config:
             raise CannotReplay(
                 "the event log is of a syncer that was started alone: it does not know the "

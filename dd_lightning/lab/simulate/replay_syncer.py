@@ -252,7 +252,7 @@ class ReplaySyncer:
             )
         self._layout = layout
         given = layout.tensors, layout.fragments, self._algorithm.codec
-        self.codec = PayloadCodec(*given, keeps_length=self._algorithm.keeps_length)
+        self.codec = PayloadCodec(*given)
         return layout
 
     def _set_theta(

@@ -41,8 +41,7 @@ def completed(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str
     for key in ("algorithm.merge", "algorithm.weights"):
         if new.get(key) == AUTO:
             raise refuse(key, AUTO, "a rule's name, since only a new run chooses one")
-    follows_length = MAX_STEPS in new and stored["algorithm"].get("auto_version", 1) > 1
-    if follows_length or any(is_among(key, ("algorithm.merge", "algorithm.outer")) for key in new):
+    if any(is_among(key, (MAX_STEPS, "algorithm.merge", "algorithm.outer")) for key in new):
         following |= {f"algorithm.{name}": AUTO for name in _derived(stored)}
     if "launcher.queue_s" in new:
         for key in (f"timeouts.{name}" for name in ("queue", "rejoin", "finish", "resume", "stay")):
@@ -72,7 +71,7 @@ def _derived(stored: Mapping[str, Any]) -> list[str]:
 
     `config.yaml` has only these values. For a script it keeps the word, and the syncer chooses.
     """
-    algorithm = {"auto_version": 1, **stored["algorithm"]}
+    algorithm = stored["algorithm"]
     if "script" in stored["task"] or algorithm["preset"] != AUTO:
         return []
     names = [

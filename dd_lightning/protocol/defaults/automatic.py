@@ -62,9 +62,9 @@ def steps_along_average(algorithm: Mapping[str, Any]) -> bool:
 
     Other rules, such as `rda`, lengthen the update themselves. They get the smaller `gain_for`.
     """
-    is_current = algorithm.get("auto_version") != 1 and "_target_" not in algorithm["outer"]
     merge = algorithm.get("merge")
-    return is_current and (merge.get("_target_") if isinstance(merge, dict) else merge) in AVERAGES
+    rule = merge.get("_target_") if isinstance(merge, dict) else merge
+    return rule in AVERAGES and "_target_" not in algorithm["outer"]
 
 
 def decide(

@@ -1,9 +1,8 @@
 """Decides what `algorithm.merge=auto` does in each merge.
 
-The rule is the weighted average, or `adaptive` under `algorithm.auto_version=1`. It whitens while
-the learners train with Adam, in the widest strips that the syncer has time for. The choice follows
-the measured time of merges, so each one is written to the tape as a `Choice`, from which a replay
-takes it.
+The rule is the weighted average. It whitens while the learners train with Adam, in the widest
+strips that the syncer has time for. The choice follows the measured time of merges, so each one is
+written to the tape as a `Choice`, from which a replay takes it.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from dataclasses import dataclass, replace
 from statistics import median
 
 from dd_lightning.algorithm.checks import MERGE_RULES, resolve
-from dd_lightning.algorithm.merge import Adaptive, Average, MergeRule, WhitenedAverage
+from dd_lightning.algorithm.merge import Average, MergeRule, WhitenedAverage
 from dd_lightning.algorithm.whitening import has_bf16_products
 from dd_lightning.protocol.actions import Merge, MergeResult
 from dd_lightning.protocol.config import AUTO
@@ -44,24 +43,21 @@ class Choice:
     strips: int
     tile: int
     bf16: bool
-    rule: str = "adaptive"  # or "average"
 
     def __str__(self) -> str:
-        return f"{self.rule} strips={self.strips} tile={self.tile} bf16={self.bf16:d}"
+        return f"average strips={self.strips} tile={self.tile} bf16={self.bf16:d}"
 
     @classmethod
     def parse(cls, rule: str) -> Choice | None:
         """Return the choice in a merge's `rule`, or None if that is the plain name of a rule."""
-        found = re.fullmatch(r"(adaptive|average) strips=(\d+) tile=(\d+) bf16=([01])", rule)
-        return found and cls(int(found[2]), int(found[3]), found[4] == "1", found[1])
+        found = re.fullmatch(r"average strips=(\d+) tile=(\d+) bf16=([01])", rule)
+        return found and cls(int(found[1]), int(found[2]), found[3] == "1")
 
 
 def rule_of(merge: Merge) -> MergeRule:
     """Return the rule that a merge names."""
     if choice := Choice.parse(merge.rule):
-        if choice.rule == "average":
-            return WhitenedAverage(choice.tile, choice.bf16) if choice.strips else Average()
-        return Adaptive(tile=choice.tile, whitens=choice.strips > 0, bf16=choice.bf16)
+        return WhitenedAverage(choice.tile, choice.bf16) if choice.strips else Average()
     named: MergeRule = resolve("merge", merge.rule, MERGE_RULES)
     return named
 
@@ -98,8 +94,7 @@ class MergeChoice:
         strips = (self._strips or 0) if self._uses_adam else 0
         tile = self._own_cost.tile(strips or 1)
         bf16 = strips > 0 and tile >= LEAST_BF16_TILE and has_bf16_products()
-        name = "adaptive" if self.run.config.algorithm.auto_version == 1 else "average"
-        return str(Choice(strips, tile, bf16, name))
+        return str(Choice(strips, tile, bf16))
 
     def merged(self, merge: Merge, result: MergeResult) -> None:
         """Learn from a finished merge. Only a merge of several contributions tells anything."""

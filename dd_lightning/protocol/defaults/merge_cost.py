@@ -12,9 +12,9 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from dd_lightning.algorithm.structure import ShapeRule, fused_matrix_shape, matrix_shape
+from dd_lightning.algorithm.structure import fused_matrix_shape
 from dd_lightning.algorithm.whitening import TILE, operations
-from dd_lightning.protocol.config import AUTO, AlgorithmConfig, SyncerConfig
+from dd_lightning.protocol.config import AUTO, SyncerConfig
 from dd_lightning.protocol.layout import Layout
 
 OPERATIONS_PER_S = 55e9
@@ -31,11 +31,6 @@ USUAL_TENSORS = 400  # of a model that is known only by its size
 STRIPS = (1, 2, 4, 8)  # into which `auto` may cut the widest matrix
 MOST_BUSY = 0.8  # share of the syncer's time that merges may take
 NEGLIGIBLE_S = 0.02  # whitening that takes less is always done
-
-
-def shape_rule_of(algorithm: AlgorithmConfig) -> ShapeRule:
-    """Return what finds the matrices that a run whitens. A resumed run keeps its own."""
-    return fused_matrix_shape if algorithm.auto_version >= 3 else matrix_shape
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +60,9 @@ class MergeCost:
         count = layout.num_fragments
         trained = [info for info in layout.tensors if info.is_trained and info.name in names]
         shapes: Counter[tuple[int, int]] = Counter()
-        shape_rule = shape_rule_of(config.algorithm)
         for info in trained:
-            shape = None if info.name in layout.averaged else shape_rule(info.name, info.shape)
+            is_averaged = info.name in layout.averaged
+            shape = None if is_averaged else fused_matrix_shape(info.name, info.shape)
             if shape:
                 shapes[shape[1:]] += shape[0]
         matrices = {shape: number / count for shape, number in shapes.items()}

@@ -8,7 +8,7 @@ from itertools import groupby
 
 import pytest
 
-from dd_lightning.algorithm.merge import Adaptive, Average, Whitened, WhitenedAverage
+from dd_lightning.algorithm.merge import Average, Whitened, WhitenedAverage
 from dd_lightning.protocol.actions import MergeResult
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.defaults import merge_choice
@@ -59,12 +59,6 @@ def test_only_adam_is_whitened():
     core = started(uses_adam=False)
     assert all(rule_of(next_merge(core)) == Average() for _ in range(2))
     assert said(core).count("Adam or AdamW") == 1
-
-
-def test_a_run_of_an_earlier_release_keeps_its_rule():
-    core = ScriptedCore(1, merge="auto", auto_version=1)
-    core.join("0", tensors=SMALL)
-    assert rule_of(next_merge(core.started("0"))) == Adaptive(tile=64)
 
 
 def test_a_slower_syncer_takes_narrower_strips_before_it_gives_up():
