@@ -1,6 +1,3 @@
 # Local SGD: everyone waits, and the learners' weights are averaged.
 defaults:
-  - diloco
-  - _self_
-preset: local_sgd
-outer: {lr: 1.0, momentum: 0.0}
+  - /dd_lightning_local_sgd@_here_

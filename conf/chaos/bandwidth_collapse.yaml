@@ -6,6 +6,3 @@ at_step: 150               # of the target; or at_s, seconds since the run's sta
 at_s: null
 seconds: 5
 share: 0.001
-not_before: first_checkpoint
-min_left_s: 0
-seed: null

@@ -7,6 +7,3 @@ at_step: 150               # of the target; or at_s, seconds since the run's sta
 at_s: null
 seconds: 2
 flips: null                 # at most so many bytes
-not_before: first_checkpoint
-min_left_s: 0
-seed: null

@@ -7,6 +7,3 @@ at_s: null
 seconds: 0.5                # of each cut
 times: 5
 every_s: 1.5
-not_before: first_checkpoint
-min_left_s: 0
-seed: null

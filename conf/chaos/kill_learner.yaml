@@ -5,6 +5,3 @@ kind: kill
 target: 1
 at_step: 150               # of the target; or at_s, seconds since the run's start
 at_s: null
-not_before: first_checkpoint
-min_left_s: 0
-seed: null

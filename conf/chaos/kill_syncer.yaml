@@ -5,6 +5,3 @@ target: null                # the first syncer; syncer_1 is the second of severa
 at_learner: 0               # whose step is waited for
 at_step: 150               # of the target; or at_s, seconds since the run's start
 at_s: null
-not_before: first_checkpoint
-min_left_s: 0
-seed: null

@@ -1,8 +1,10 @@
 # Faults of many kinds as a Poisson process (see poisson.yaml).
+defaults:
+  - /dd_lightning_poisson@_here_
+  - _self_
+
 name: mixed
 poisson:
-  mean_s: null
-  per_run: 3
   faults:
     - {kind: kill}
     - {kind: pause, seconds: 3}
@@ -10,6 +12,3 @@ poisson:
     - {kind: partition, seconds: 3}
     - {kind: bandwidth, seconds: 5, share: 0.001}
     - {kind: kill_syncer}
-not_before: first_checkpoint
-min_left_s: 0
-seed: null

@@ -5,6 +5,3 @@ target: 1
 at_step: 150               # of the target; or at_s, seconds since the run's start
 at_s: null
 seconds: 12                 # longer than timeouts.lease: it is known lost, and comes back
-not_before: first_checkpoint
-min_left_s: 0
-seed: null

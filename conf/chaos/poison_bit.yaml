@@ -6,6 +6,3 @@ at_step: 150               # of the target; or at_s, seconds since the run's sta
 at_s: null
 values: bit
 steps: 1                   # in a row in which it happens; more than are left: for good
-not_before: first_checkpoint
-min_left_s: 0
-seed: null

@@ -7,6 +7,3 @@ at_s: null
 values: huge
 factor: 10
 steps: 1                   # in a row in which it happens; more than are left: for good
-not_before: first_checkpoint
-min_left_s: 0
-seed: null

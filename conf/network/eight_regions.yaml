@@ -33,9 +33,5 @@ links:
   ap_northeast-ap_southeast: {rtt_ms: 73, mbit_s: 1010}
   ap_northeast-ap_sydney: {rtt_ms: 100, mbit_s: 761}
   ap_southeast-ap_sydney: {rtt_ms: 92, mbit_s: 816}
-learner_regions: null
-syncer_mbit_s: null
-bandwidth_scale: 1.0
-outages: []
 assumed: [jitter_ms, loss, window_mib]
 source: "DT-FM (Yuan et al. 2022), table of 45 AWS pairs in its scheduler's config"

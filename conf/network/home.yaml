@@ -9,8 +9,5 @@ links:
   home_1-cloud: {}
   home_2-cloud: {}
   home_3-cloud: {}
-syncer_mbit_s: null
-bandwidth_scale: 1.0
-outages: []
 assumed: [rtt_ms, up_mbit_s, down_mbit_s, jitter_ms, loss, tcp, window_mib]
 source: "assumed: a consumer's cable or DSL line"

@@ -2,11 +2,7 @@
 name: lan
 regions: [lan]
 syncer_region: lan
-learner_regions: null
 links:
   lan-lan: {rtt_ms: 0.5, mbit_s: 10000}
-syncer_mbit_s: null
-bandwidth_scale: 1.0
-outages: []
 assumed: [rtt_ms, up_mbit_s, down_mbit_s, jitter_ms, loss, window_mib]
 source: "assumed: an ordinary 10 Gbit/s network"

@@ -2,12 +2,8 @@
 name: us
 regions: [us_east, us_west]
 syncer_region: us_east
-learner_regions: null
 links:
   default: {jitter_ms: 1, loss: 0, tcp: bbr, window_mib: 24}
   us_east-us_west: {rtt_ms: 64, mbit_s: 1000}
-syncer_mbit_s: null
-bandwidth_scale: 1.0
-outages: []
 assumed: [jitter_ms, loss]
 source: "doitintl/intercloud-throughput, results_202202 (ping, iperf, Feb 2022)"

@@ -2,14 +2,10 @@
 name: us_asia
 regions: [us_west, ap_northeast, us_east]
 syncer_region: us_west
-learner_regions: null
 links:
   default: {jitter_ms: 1, loss: 0, tcp: bbr, window_mib: 24}
   us_west-ap_northeast: {rtt_ms: 96, mbit_s: 523}
   us_east-ap_northeast: {rtt_ms: 143, mbit_s: 524}
   us_east-us_west: {rtt_ms: 67, mbit_s: 790}
-syncer_mbit_s: null
-bandwidth_scale: 1.0
-outages: []
 assumed: [jitter_ms, loss, window_mib]
 source: "DT-FM (Yuan et al. 2022), table of 45 AWS pairs in its scheduler's config"

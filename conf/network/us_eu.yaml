@@ -2,13 +2,11 @@
 name: us_eu  # in reports
 regions: [us_east, eu_west, eu_central]  # where learners and syncer may be
 syncer_region: us_east  # where the syncer is
-learner_regions: null  # a region for each learner; null: the regions in turn
 links:
   default: {jitter_ms: 1, loss: 0, tcp: bbr, window_mib: 24}
   us_east-eu_west: {rtt_ms: 66, mbit_s: 1050}       # one stream: 1056-1063
   us_east-eu_central: {rtt_ms: 89, mbit_s: 750}     # 754-760
   eu_west-eu_central: {rtt_ms: 23.6, mbit_s: 2850}  # 2849-2874
-syncer_mbit_s: null
 bandwidth_scale: 1.0  # times all bandwidths; below 1 a tiny model feels a big one's transfers
 outages: []  # [{region: eu_west, start_s: 20, seconds: 10}, ...], or pair: a-b
 assumed: [jitter_ms, loss]  # figures that the source does not give

@@ -20,7 +20,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict, read_write
 
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings import composing
-from dd_lightning.experiment.settings.command_line import check_run_folder
+from dd_lightning.experiment.settings.command_line import check_run_folder, with_open_keys
 from dd_lightning.experiment.settings.hydra_files import check_hydra_records
 from dd_lightning.files import write_atomically
 from dd_lightning.host.users import writing_privately
@@ -30,7 +30,6 @@ from dd_lightning.lab.report.tables import Results, load_results
 from dd_lightning.launch.commands.launch import (
     DRAWS_SIMULATION,
     RunFailed,
-    allow_engine_options,
     run_experiment,
 )
 from dd_lightning.launch.jobs.starter import close_fork_server
@@ -58,7 +57,7 @@ def compose(*overrides: str, config_dir: str | os.PathLike[str] | None = None) -
     path = None if config_dir is None else Path(config_dir).expanduser().resolve()
     if path is not None and not path.is_dir():
         raise SettingError(f"config_dir is {str(path)!r}; allowed: a folder that exists.")
-    return composing.compose(as_settings(allow_engine_options(overrides)), path)
+    return composing.compose(as_settings(with_open_keys(overrides)), path)
 
 
 def launch(config: DictConfig | Mapping[str, Any], folder: str | os.PathLike[str]) -> Path:

@@ -48,10 +48,11 @@ from dd_lightning.experiment.run_files import (
     written_files,
 )
 from dd_lightning.experiment.running.view import dashboard_lines
+from dd_lightning.experiment.settings.launcher import LAST
 from dd_lightning.experiment.settings.site_ranks import values_of
 from dd_lightning.experiment.settings.site_settings import with_sites
 from dd_lightning.experiment.settings.study import StudyPlan
-from dd_lightning.experiment.settings.tree import LAST, check_settings
+from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.files import naming_errors, taking_turns, write_atomically
 from dd_lightning.host.forks import PR_SET_PDEATHSIG
 from dd_lightning.host.locks import lock, try_lock

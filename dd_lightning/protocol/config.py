@@ -582,7 +582,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         algorithm = _mapping("algorithm", values.get("algorithm"), "algorithm: {preset: short_run}")
         preset = check_choice("algorithm.preset", algorithm.get("preset", PAPER), PRESETS)
         outer = _mapping("algorithm.outer", algorithm.get("outer"), "outer: {lr: 0.7}")
-        changed = PRESETS[preset].values
+        changed = PRESETS[preset]
         algorithm = {**changed, **algorithm, "preset": preset}
         if "_target_" not in outer:
             outer = {**AlgorithmConfig().outer, **changed.get("outer", {}), **outer}

@@ -13,9 +13,10 @@ import ast
 import functools
 import inspect
 import itertools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Flag, auto
+from fnmatch import fnmatchcase
 from typing import Annotated, Any, TypeVar, get_args, get_origin
 
 import msgspec
@@ -111,6 +112,14 @@ class Field:
         """Return its mark of this class, if it has one."""
         return next((mark for mark in self.marks if isinstance(mark, kind)), None)
 
+    def permissions(self, inner: Sequence[str] = ()) -> May | None:
+        """Return what its marks allow for it, or for the key with these parts inside it."""
+        keys = self.mark(Keys)
+        for pattern, allowed in keys.patterns.items() if keys and inner else ():
+            if fnmatchcase(f"{'.'.join(inner)}.", f"{pattern}.*"):
+                return allowed
+        return May.SEND if self.mark(Fixed) else self.mark(May)
+
     @property
     def is_required(self) -> bool:
         """Whether it has no default."""
@@ -158,7 +167,8 @@ def defaults_of(struct: type[Struct], choice: str = "") -> dict[str, Any]:
     defaults = {}
     for name, field in fields_of(struct).items():
         only = field.mark(Only)
-        if not (field.is_required or field.mark(Derived) or (only and choice not in only.choices)):
+        is_given = not (field.is_required or field.section or field.mark(Derived))
+        if is_given and (only is None or choice in only.choices):
             defaults[name] = field.default
     return defaults
 

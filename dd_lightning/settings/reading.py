@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import difflib
 import math
+import warnings
 from collections.abc import Iterable, Mapping
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
@@ -63,8 +64,13 @@ def read_struct(kind: type[T], values: Any, prefix: str = "") -> T:
 
 def check_fields(struct: msgspec.Struct, prefix: str = "") -> None:
     """Raise SettingError for a wrong type or value, which a struct's constructor lets pass."""
-    for name, field in fields_of(type(struct)).items():
-        _read_setting(prefix + name, field.kind, getattr(struct, name))
+    check_values(type(struct), msgspec.structs.asdict(struct), prefix)
+
+
+def check_values(kind: type[msgspec.Struct], values: Mapping[str, Any], prefix: str = "") -> None:
+    """Raise SettingError if one of these settings of a struct has a wrong type or value."""
+    for name, value in values.items():
+        _read_setting(prefix + name, fields_of(kind)[name].kind, value)
 
 
 def check_keys(values: Mapping[Any, Any], allowed: Iterable[str], prefix: str = "") -> None:
@@ -76,6 +82,11 @@ def check_keys(values: Mapping[Any, Any], allowed: Iterable[str], prefix: str = 
                 f"{prefix}{key} is not a setting; allowed: {', '.join(allowed)}."
                 f"{did_you_mean(key, allowed, prefix)}"
             )
+
+
+def warn(sentence: str) -> None:
+    """Tell the user of a setting that is allowed, but has no effect or is rarely wanted."""
+    warnings.warn(sentence, stacklevel=2)
 
 
 def did_you_mean(given: object, allowed: Iterable[str], prefix: str = "") -> str:

@@ -19,7 +19,10 @@ ABSENT_OF_SYNCER = {"checkpoint_history": 0, "mirror_every_s": 0.0}
 ABSENT_OF_LAUNCH: dict[str, dict[str, Any]] = {
     "checkpoint": {"history": 0, "mirror_every_s": 0.0},
     "network": {"connections": None},
+    "learner": {"data": None, "own_randomness": True},
+    "chaos": {"faults": []},
 }
+NULL_OF_LAUNCH = {"checkpoint.history": 12, "network.learner_regions": []}  # what `null` meant
 # Up to 0.9.0, `algorithm.auto_version` chose our own rules. What `auto` meant under version 1 has
 # these names today. Version 2 differed from today's rules only in details that have no setting.
 AUTO_OF_VERSION_1 = {"merge": "adaptive", "apply": "mix"}
@@ -70,6 +73,10 @@ def migrate_settings(values: Mapping[str, Any]) -> dict[str, Any]:
     for group, absent in ABSENT_OF_LAUNCH.items():
         if isinstance(values.get(group), Mapping):
             values[group] = {**absent, **values[group]}
+    for key, value in NULL_OF_LAUNCH.items():
+        group, name = key.split(".")
+        if name in values.get(group, ()) and values[group][name] is None:
+            values[group] = {**values[group], name: value}
     values["task"] = _with_order(values["task"])
     return migrate_given({"format": FORMAT, **values})
 

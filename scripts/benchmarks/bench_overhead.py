@@ -41,7 +41,8 @@ from overhead_loops import LOOPS, LanguageModel, add_frozen
 from turns import Turn, in_turns
 
 from dd_lightning.experiment.running.configs import write_configs
-from dd_lightning.experiment.settings.tree import Settings, check_settings, parse_listen
+from dd_lightning.experiment.settings.launcher import parse_listen
+from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.experiment.training.task import build_data, build_module
 from dd_lightning.host.ending import end_all
 from dd_lightning.host.interrupt import Interrupt

@@ -17,9 +17,9 @@ from hydra.core.global_hydra import GlobalHydra
 from omegaconf import OmegaConf
 
 from dd_lightning.cli import COMMANDS, main
+from dd_lightning.experiment.settings.command_line import with_open_keys
 from dd_lightning.experiment.settings.site_settings import with_sites
 from dd_lightning.experiment.settings.tree import check_settings
-from dd_lightning.launch.commands.launch import allow_engine_options
 from dd_lightning.syncer.settings import parse
 from tests.pages import PAGES, README, ROOT, commands, fenced
 
@@ -199,7 +199,7 @@ def test_every_launch_composes_and_is_accepted(arguments, tmp_path, monkeypatch)
     for values in product(*(value.split(",") if sweeps else [value] for _, _, value in choices)):
         job = [f"{key}={value}" for (key, _, _), value in zip(choices, values, strict=True)]
         with initialize_config_module("dd_lightning.conf", version_base="1.3"):
-            config = compose("config", allow_engine_options(job))
+            config = compose("config", with_open_keys(job))
         check_settings(with_sites(OmegaConf.to_container(config, resolve=True)))
 
 

@@ -12,7 +12,8 @@ from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
 from dd_lightning.cli import main
-from dd_lightning.experiment.settings.tree import check_settings, is_data_parallel
+from dd_lightning.experiment.settings.baseline import is_data_parallel
+from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.task import check_task
 from dd_lightning.lab.simulate.data_parallel import DataParallelRun
 from dd_lightning.lab.simulate.run import SimulatedRun

@@ -15,7 +15,8 @@ from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 from torch.utils.data import DataLoader
 
-from dd_lightning.experiment.settings.tree import Settings, check_settings, is_data_parallel
+from dd_lightning.experiment.settings.baseline import is_data_parallel
+from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.experiment.training.task import check_task
 from dd_lightning.lab.simulate.data_parallel import DataParallelRun
 from dd_lightning.lab.simulate.run import SimulatedRun

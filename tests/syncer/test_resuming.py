@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.defaults.presets import PRESETS, Preset
+from dd_lightning.protocol.defaults.presets import PRESETS
 from dd_lightning.syncer import command
 from dd_lightning.syncer.folder import RunLock, Started
 from dd_lightning.syncer.mirror import Mirror, MirrorError
@@ -40,7 +40,7 @@ def files(folder: Path) -> dict:
 def test_a_run_keeps_its_settings_whatever_the_presets_have_become(tmp_path, monkeypatch, again):
     config = load_config(None, [*OWN, "algorithm.fragments=5", "algorithm.outer.momentum=0.1"])
     resume = ran(tmp_path, config.to_dict())
-    monkeypatch.setitem(PRESETS, "auto", Preset("", {"codec": "int8", "outer": {"dampening": 0.5}}))
+    monkeypatch.setitem(PRESETS, "auto", {"codec": "int8", "outer": {"dampening": 0.5}})
     assert parse([*resume, *again]).config == config
 
 

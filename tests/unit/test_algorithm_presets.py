@@ -39,9 +39,7 @@ def test_every_preset_resolves_and_holds_only_what_differs(name):
     resolve("fragmentation", settings.fragmentation, FRAGMENTERS)
     resolve("codec", settings.codec, CODECS)
     check_outer(settings.outer)
-    assert all(
-        getattr(AlgorithmConfig(), key) != value for key, value in PRESETS[name].values.items()
-    )
+    assert all(getattr(AlgorithmConfig(), key) != value for key, value in PRESETS[name].items())
 
 
 @pytest.mark.parametrize(

@@ -6,9 +6,9 @@ from itertools import repeat
 
 import pytest
 
+from dd_lightning.experiment.settings.baseline import DataParallel
 from dd_lightning.experiment.settings.chaos import FaultPlan, RunShape
 from dd_lightning.experiment.settings.network import WanProfile
-from dd_lightning.experiment.settings.tree import DataParallel
 from dd_lightning.lab.network.link import BITS_PER_BYTE
 from dd_lightning.lab.simulate.data_parallel_time import Course, FaultTimes, JobLost, Ring, chunks
 

@@ -15,15 +15,15 @@ from lightning.fabric.plugins.precision.precision import _PRECISION_INPUT
 from lightning.pytorch.accelerators import AcceleratorRegistry
 from omegaconf import OmegaConf
 
-from dd_lightning.experiment.settings.tree import (
-    Experiment,
+from dd_lightning.experiment.settings.experiment import Experiment
+from dd_lightning.experiment.settings.learner import learner_values
+from dd_lightning.experiment.settings.loggers import name_aim_experiment
+from dd_lightning.experiment.settings.task import (
     TrainerArguments,
-    check_settings,
     check_trainer,
-    learner_values,
-    name_aim_experiment,
     trainer_parameters,
 )
+from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.task import check_task
 from dd_lightning.settings.reading import read_struct
 

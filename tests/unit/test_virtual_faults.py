@@ -7,9 +7,10 @@ import signal
 
 import pytest
 
-from dd_lightning.experiment.settings.simulated import JoinLeaveSchedule, Move
+from dd_lightning.experiment.settings.simulated import JoinLeaveSchedule, Move, Simulate
 from dd_lightning.lab.simulate.processes import VirtualChildren, VirtualDisk, VirtualProcess
 from dd_lightning.lab.simulate.time import Actor, VirtualTime
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.transport.frames import SILENCE_S, Disconnected
 from tests.unit.test_virtual_time import SIMULATE
 from tests.virtual_links import Links, profile
@@ -160,13 +161,8 @@ def test_a_short_stop_costs_no_connection():
 
 
 def presence(learners=2, slots=4, joins=None, leaves=None, restart_s=4.0):
-    return JoinLeaveSchedule.from_config(
-        {
-            "learners": learners,
-            "algorithm": {"max_learners": slots},
-            "simulate": SIMULATE | {"restart_s": restart_s, "joins": joins, "leaves": leaves},
-        }
-    )
+    given = SIMULATE | {"restart_s": restart_s, "joins": joins, "leaves": leaves}
+    return JoinLeaveSchedule.of_settings(read_struct(Simulate, given, "simulate."), learners, slots)
 
 
 def test_learners_come_and_go_in_turn():

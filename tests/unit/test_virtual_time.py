@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from dd_lightning.experiment.settings.simulated import StepTimes
+from dd_lightning.experiment.settings.simulated import Simulate, StepTimes
 from dd_lightning.lab.simulate.time import (
     BOUNDARIES_LAST,
     MESSAGES_FIRST,
@@ -18,6 +18,7 @@ from dd_lightning.lab.simulate.time import (
     Actor,
     VirtualTime,
 )
+from dd_lightning.settings.reading import read_struct
 
 pytestmark = pytest.mark.unit
 LATE_S = 1e6
@@ -149,8 +150,12 @@ def test_a_killed_actor_runs_no_further_and_an_error_is_kept():
     assert isinstance(failing.error, KeyError)
 
 
+def step_times_of(values):
+    return StepTimes.of_settings(read_struct(Simulate, values, "simulate."))
+
+
 def step_times(**settings):
-    return StepTimes.from_config(SIMULATE | {"step_s": 0.1} | settings)
+    return step_times_of(SIMULATE | {"step_s": 0.1} | settings)
 
 
 def test_durations_have_the_mean_speed_and_spread_that_were_asked():
@@ -176,7 +181,7 @@ def test_a_measured_trace_goes_round(tmp_path):
     file = tmp_path / "steps.txt"
     file.write_text("0.1\n0.2\n0.3\n")
     values = SIMULATE | {"trace": str(file)}
-    drawn = list(itertools.islice(StepTimes.from_config(values).of(0, 1), 6))
+    drawn = list(itertools.islice(step_times_of(values).of(0, 1), 6))
     assert drawn[:3] == drawn[3:] and sorted(drawn[:3]) == [0.1, 0.2, 0.3]
 
 
@@ -202,7 +207,7 @@ def test_a_measured_trace_goes_round(tmp_path):
 )
 def test_wrong_settings_are_refused_by_name(change, said):
     with pytest.raises(ValueError, match=said):
-        StepTimes.from_config(SIMULATE | change)
+        step_times_of(SIMULATE | change)
 
 
 def test_the_steps_that_a_run_has_logged_are_played_by_the_learner_that_made_them(tmp_path):
@@ -211,7 +216,7 @@ def test_the_steps_that_a_run_has_logged_are_played_by_the_learner_that_made_the
         folder.mkdir(parents=True)
         seconds = (0.01 * (int(learner) + 1), 0.5)
         (folder / "steps.csv").write_text("".join(f"7,{value},0.001\n" for value in seconds))
-    times = StepTimes.from_config(SIMULATE | {"trace": str(tmp_path)})
+    times = step_times_of(SIMULATE | {"trace": str(tmp_path)})
     for index, learner in enumerate((0, 1, 2, 10)):
         first = pytest.approx([0.01 * (learner + 1), 0.5, 0.01 * (learner + 1)])
         assert list(itertools.islice(times.of(index, 1), 3)) == first
@@ -219,4 +224,4 @@ def test_the_steps_that_a_run_has_logged_are_played_by_the_learner_that_made_the
 
 def test_a_folder_without_a_step_log_is_refused(tmp_path):
     with pytest.raises(ValueError, match=r"without learners/\*/steps.csv; allowed: that of a run"):
-        StepTimes.from_config(SIMULATE | {"trace": str(tmp_path)})
+        step_times_of(SIMULATE | {"trace": str(tmp_path)})

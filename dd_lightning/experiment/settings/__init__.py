@@ -1,4 +1,4 @@
-"""Turns a command line into the settings of the syncer and of each site, or into a refusal.
+"""Turns a command line into one typed tree of settings, or into a refusal.
 
-`settings.py`, one folder up, checks the composed tree. Nothing here imports torch.
+`experiment.py` has the tree's root, and `tree.py` checks it as a whole. Nothing here imports torch.
 """

@@ -27,6 +27,7 @@ from dd_lightning.experiment.settings.faults import (
     read_kind,
     read_target,
 )
+from dd_lightning.settings.fields import ReadAs
 from dd_lightning.settings.reading import check_keys, read_struct
 from dd_lightning.syncer.folder import list_checkpoints
 
@@ -36,6 +37,17 @@ Positive = Annotated[float, Meta(gt=0)]
 VERSION_0 = "-0.ckpt"  # how the name of the initial values' checkpoint ends
 
 
+class PoissonSettings(Struct, frozen=True, kw_only=True):
+    """The settings `chaos.poisson.*` of faults that are drawn at random."""
+
+    mean_s: Positive | None = None
+    """The mean seconds between two faults. With `null`, they follow from `per_run`."""
+    per_run: Positive = 3.0
+    """The run has about this many faults."""
+    faults: Annotated[list[Any], Meta(min_length=1)]
+    """Each fault is drawn from this list by its `weight`. Add `target: 1` to fix the learner."""
+
+
 class ChaosSettings(Struct, frozen=True, kw_only=True):
     """`chaos.*`, but for the settings of a single fault.
 
@@ -43,12 +55,18 @@ class ChaosSettings(Struct, frozen=True, kw_only=True):
     too little time is left does not happen, and a run whose planned fault did not happen fails.
     """
 
-    name: Annotated[str, Meta(min_length=1)]  # the choice, which the tape calls the faults by
-    not_before: Literal["first_checkpoint", "start"] = "first_checkpoint"  # no fault before it
-    min_left_s: Annotated[float, Meta(ge=0)] = 0.0  # no fault with fewer seconds of steps left
-    seed: Annotated[int, Meta(ge=0)] | None = None  # of the Poisson process; None: the run's
-    faults: list[Any] | None = None
-    poisson: dict[str, Any] | None = None
+    name: Annotated[str, Meta(min_length=1)]
+    """The name of these faults in reports."""
+    faults: list[Any] | None = []
+    """The planned faults, such as `[{kind: kill, target: 1, at_step: 200}]`. The files in
+    `conf/chaos` show every kind."""
+    not_before: Literal["first_checkpoint", "start"] = "first_checkpoint"
+    """Faults may happen after the syncer's `first_checkpoint`, or from the `start`."""
+    min_left_s: Annotated[float, Meta(ge=0)] = 0.0
+    """No fault happens in this many last seconds of training."""
+    seed: Annotated[int, Meta(ge=0)] | None = None
+    """The seed of random faults. `null` means the run's seed."""
+    poisson: Annotated[dict[str, Any] | None, ReadAs(PoissonSettings)] = None
 
     @property
     def since(self) -> str:
@@ -58,14 +76,6 @@ class ChaosSettings(Struct, frozen=True, kw_only=True):
 
 
 # --- A Poisson process of faults: gaps, kinds and targets are drawn from one seed -----------------
-
-
-class PoissonSettings(Struct, frozen=True, kw_only=True):
-    """`chaos.poisson.*`"""
-
-    mean_s: Positive | None = None  # between two faults; None: from per_run
-    per_run: Positive = 3.0  # faults to expect in the time in which they may happen
-    faults: Annotated[list[Any], Meta(min_length=1)]  # [{kind: kill, weight: 3}, ...]
 
 
 class Choice(Struct, frozen=True):

@@ -12,21 +12,15 @@ from collections.abc import Iterable, Sequence
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.settings.permissions import FILES, May, permissions_of
+from dd_lightning.experiment.settings.permissions import SETTINGS, permissions_of
 from dd_lightning.experiment.settings.syncer_settings import GROUP, SHARED, stored_key
+from dd_lightning.experiment.settings.task import FILES
 from dd_lightning.files import is_url
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.settings.fields import May, fields_of
 from dd_lightning.settings.overrides import setting_as_typed
 
 FOLDERS = ("hydra.run.dir", "hydra.sweep.dir")
-# the options of a cluster's engine, the syncer's settings, and what only own tasks need
-OPEN_KEYS = (
-    *(f"launcher.{key}" for key in ("syncer", "learner", "sites.", "parameters")),
-    "launcher.frozen_parameters",
-    "learner.own_randomness=",
-    *("learner.data=", "task.validation_loss=", "trainer.callbacks="),
-    *(f"{GROUP}.", f"{GROUP}="),
-)
 
 
 def with_open_keys(words: Iterable[str]) -> list[str]:
@@ -39,11 +33,15 @@ def with_open_keys(words: Iterable[str]) -> list[str]:
     resumes = _resumes(words)  # A resume need not name the run's launcher and task again.
     for word in words:
         key, equals, value = word.partition("=")
-        if equals and key in SyncerConfig.__struct_fields__ and key not in SHARED:
+        if equals and key in fields_of(SyncerConfig) and key not in SHARED:
             key = f"{GROUP}.{key}"
         word = f"{stored_key(key)}{equals}{value}"
-        is_open = word.startswith(OPEN_KEYS) or (resumes and May.ADD in permissions_of(key))
-        result.append(f"++{word}" if is_open else word)
+        permissions = permissions_of(stored_key(key)) if equals else May.NOTHING
+        if May.OPEN in permissions or (resumes and May.ADD in permissions):
+            word = f"++{word}"
+        elif key.startswith("+") and "." in key and key[1:] in SETTINGS:
+            word = f"+{word}"  # Hydra would refuse to add a key that has a default
+        result.append(word)
     return result
 
 

@@ -1,6 +1,6 @@
-"""A network as a setting: its regions, the links between them, and when they fail.
+"""The settings `network.*`: a network's regions, the links between them, and their outages.
 
-`link.py` computes how long bytes take on such a link; `proxy.py` delays real connections by that.
+In `lab/network/`, `link.py` computes how long bytes take, and `proxy.py` delays real connections.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dd_lightning.errors import SettingError
+from dd_lightning.settings.fields import AtLeast1, Derived, fields_of
 from dd_lightning.settings.reading import check_keys, read_struct
 
 MIB = 2**20
@@ -28,16 +29,29 @@ class Link(msgspec.Struct, frozen=True):
     """The path between two regions; `up` leads from the first (a learner's) to the second (the
     syncer's)."""
 
-    rtt_ms: NotNegative  # round trip; each direction takes half of it
+    rtt_ms: NotNegative
+    """The round-trip time. Each direction takes half of it."""
     up_mbit_s: Positive
+    """The bandwidth from a learner to the syncer."""
     down_mbit_s: Positive
-    jitter_ms: NotNegative = 0.0  # sigma of a half-normal extra delay per chunk; order is kept
-    loss: NotNegative = 0.0  # share of packets lost; `tcp` decides what that costs
-    tcp: Literal["reno", "cubic", "bbr", "none"] = "cubic"  # none: no window and no slow start
-    window_mib: Positive = 24.0  # of TCP; 2106 measured pairs of cloud regions have 24 to 27 MiB
-    slow_start: bool = True  # begin with ten packets; reno and cubic also after an idle time
-    scale: Positive = 1.0  # the `bandwidth_scale` that rates and window are multiplied by already
-    connections: Annotated[int, msgspec.Meta(ge=1)] = 1  # that carry a payload side by side
+    """The bandwidth from the syncer to a learner."""
+    jitter_ms: NotNegative = 0.0
+    """Each chunk gets a half-normal extra delay of this scale, but keeps its order."""
+    loss: NotNegative = 0.0
+    """This share of the packets is lost. What that costs depends on `tcp`."""
+    tcp: Literal["reno", "cubic", "bbr", "none"] = "bbr"
+    """The congestion control is `bbr`, as learners take it where the kernel allows, or `cubic` or
+    `reno`. With `none`, there is no window and no slow start."""
+    window_mib: Positive = 24.0
+    """The largest TCP window, of a payload's connections together. Measured pairs of cloud regions
+    have 24 to 27 MiB."""
+    slow_start: bool = True
+    """Whether a connection begins with ten packets. Under `reno` and `cubic`, it also does after an
+    idle time."""
+    scale: Annotated[Positive, Derived()] = 1.0
+    """The `bandwidth_scale` by which the rates and the window are multiplied already."""
+    connections: Annotated[AtLeast1, Derived()] = 1
+    """The connections that carry a payload side by side."""
 
     def __post_init__(self) -> None:
         if self.loss >= 1:
@@ -63,9 +77,7 @@ class Link(msgspec.Struct, frozen=True):
 
 
 SAME_REGION = Link(rtt_ms=0.5, up_mbit_s=10_000.0, down_mbit_s=10_000.0)  # as network=lan
-LINK_SETTINGS = tuple(
-    name for name in Link.__struct_fields__ if name not in ("scale", "connections")
-)
+LINK_SETTINGS = tuple(name for name, field in fields_of(Link).items() if not field.mark(Derived))
 
 
 class Outage(msgspec.Struct, frozen=True):
@@ -110,23 +122,40 @@ class Outage(msgspec.Struct, frozen=True):
 
 
 class WanProfile(msgspec.Struct, frozen=True):
-    """A whole network. Without `links` nothing is shaped (`network=none`)."""
+    """By default, no network is emulated, and learners connect straight to the syncer."""
 
     name: str
+    """The name of this network in reports."""
     regions: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
-    links: dict[tuple[str, str], Link]  # `up` of ("a", "b") leads from a to b
+    """The regions in which the learners and the syncer can be."""
     syncer_region: str
-    learner_regions: tuple[str, ...]  # learner k is in entry k modulo their number
-    bandwidth_scale: Positive = 1.0  # makes a small model feel the transfers of a large one
+    """The region of the syncer."""
+    learner_regions: tuple[str, ...] = ()
+    """A region for each learner. Without any, the learners take all regions in turn."""
+    links: dict[tuple[str, str], Link] = {}  # `up` of ("a", "b") leads from a to b
+    """The link between each pair of regions, such as `{a-b: {rtt_ms: 66, mbit_s: 1050}}`. An entry
+    `default` fills in what the others leave out."""
+    rtt_ms: NotNegative | None = None
+    """The emulated latency of every link, as its round-trip time. With `null`, the chosen network's
+    value holds."""
+    mbit_s: Positive | None = None
+    """The emulated bandwidth of every link, in each direction. With `null`, the chosen network's
+    value holds."""
+    connections: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = 8
+    """The most TCP connections over which a large payload is spread, as the real transport does.
+    With `null` there is one, and links that name no `tcp` have CUBIC."""
+    syncer_mbit_s: Positive | None = None
+    """The bandwidth of the syncer's own connection in each direction, which all links share."""
+    bandwidth_scale: Positive = 1.0
+    """All bandwidths are multiplied by this. Below 1, a tiny model's transfers take as long as a
+    larger one's."""
     outages: tuple[Outage, ...] = ()
-    source: str = ""  # of the figures
-    assumed: tuple[str, ...] = ()  # names of those that nobody measured, for readers
-    syncer_mbit_s: Positive | None = None  # the syncer's own line, each way; all links share it
-    rtt_ms: NotNegative | None = None  # of every link, whatever `links` says
-    mbit_s: Positive | None = None  # the same, in each direction
-    # The most over which a learner spreads a payload. A profile that was stored without this has
-    # one connection, and its links have CUBIC unless they name another `tcp`.
-    connections: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
+    """Planned outages, such as `[{region: a, start_s: 20, seconds: 10, every_s: 60}]`. Write
+    `pair: a-b` for a single link."""
+    assumed: tuple[str, ...] = ()
+    """The figures that are assumed, because the source does not give them."""
+    source: str = ""
+    """Where the figures come from."""
 
     def __post_init__(self) -> None:
         where = f"network {self.name}"
@@ -224,6 +253,7 @@ class WanProfile(msgspec.Struct, frozen=True):
         """
         check_keys(config, cls.__struct_fields__, "network.")
         values = {name: value for name, value in config.items() if value is not None}
+        values["connections"] = config.get("connections", fields_of(cls)["connections"].default)
         for name in ("regions", "learner_regions", "outages"):
             if not isinstance(values.get(name, ()), list | tuple):
                 raise SettingError(
@@ -236,7 +266,7 @@ class WanProfile(msgspec.Struct, frozen=True):
                     " Write us-east-1 as us_east_1."
                 )
         values["learner_regions"] = values.get("learner_regions") or values.get("regions")
-        tcp = _usual_tcp(values.get("connections"))
+        tcp = _usual_tcp(values["connections"])
         values["links"] = _read_links(values.get("links") or {}, _needed_pairs(values), tcp)
         values["outages"] = tuple(
             read_struct(Outage, outage, "network.outages.")
@@ -266,7 +296,7 @@ def _needed_pairs(network: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _read_links(
-    config: Mapping[str, Any], needed: Iterable[tuple[str, str]] = (), tcp: str = "cubic"
+    config: Mapping[str, Any], needed: Iterable[tuple[str, str]] = (), tcp: str = "bbr"
 ) -> dict[tuple[str, str], Link]:
     """`a-b: {rtt_ms: 80, mbit_s: 100}`, one entry for both directions of a pair.
 

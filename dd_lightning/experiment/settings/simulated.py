@@ -5,37 +5,51 @@ from __future__ import annotations
 import csv
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
 from dd_lightning.errors import SettingError
-from dd_lightning.settings.reading import read_struct
+from dd_lightning.settings.fields import Positive, Seconds
 from dd_lightning.settings.yaml_files import read_text
 
-Seconds = Annotated[float, Meta(ge=0, le=1e9)]  # the bound refuses infinity
-Positive = Annotated[float, Meta(gt=0, le=1e9)]
 Times = dict[int | str, Seconds | tuple[Seconds, ...]]  # by learner: a moment, or several
 
 
 class Simulate(Struct, frozen=True, kw_only=True):
-    """What only `mode=simulate` uses."""
+    """These settings say how long things take under `mode=simulate`."""
 
-    step_s: Positive  # mean duration of a step of a learner of speed 1
-    distribution: Literal["constant", "normal", "lognormal", "exponential"]
-    jitter: Annotated[float, Meta(ge=0, lt=1)]  # standard deviation, as a share of the mean
-    speeds: Annotated[tuple[Positive, ...], Meta(min_length=1)] | None
-    trace: str | None  # file of measured seconds, or folder of a run with a step log
-    restart_s: Seconds  # from the death of a process until it is back
-    joins: Times | None
-    leaves: Times | None
-    parameters: Annotated[int, Meta(ge=1, le=10**13)] | None = None  # of the model that is charged
-    syncer_cores: Annotated[int, Meta(ge=1, le=256)] = 16  # that merge that model
+    step_s: Positive = 0.05
+    """The mean seconds of a step, for a learner of speed 1."""
+    parameters: Annotated[int, Meta(ge=1, le=10**13)] | None = None
+    """Transfers and merges take as long as for a model with this many parameters, such as 1e9. With
+    `null`, the task's own size counts, and merges take no time."""
+    syncer_cores: Annotated[int, Meta(ge=1, le=256)] = 16
+    """The number of cores with which the syncer merges that model."""
     start: Literal["together", "when_ready"] = "together"
+    """The planned learners make their first step `together`, or each `when_ready`, as real ones
+    do."""
+    distribution: Literal["constant", "normal", "lognormal", "exponential"] = "constant"
+    """The distribution of the step times: `constant`, `normal`, `lognormal` or `exponential`."""
+    jitter: Annotated[float, Meta(ge=0, lt=1)] = 0.0
+    """The standard deviation of the step times, as a share of their mean."""
+    speeds: Annotated[tuple[Positive, ...], Meta(min_length=1)] | None = None
+    """The learners' relative speeds, such as `[1, 1, 0.85]`. The list repeats for further
+    learners."""
+    trace: str | None = None
+    """Use measured step times from this file, which has one number of seconds on each line, or from
+    the folder of a run with `launcher.step_log=true`."""
+    restart_s: Seconds = 4.0
+    """A killed learner or syncer is back after this many seconds."""
+    joins: Times | None = None
+    """The seconds at which learners join, such as `{4: 60}` or `{4: [60, 300]}` for learner 4. The
+    numbers must be below `algorithm.max_learners`."""
+    leaves: Times | None = None
+    """The seconds at which learners leave, in the same form. They keep their state."""
 
 
 # -------------------------------------------------------------------------------------------------
@@ -84,9 +98,8 @@ class StepTimes:
     traces: tuple[tuple[float, ...], ...] = ()
 
     @classmethod
-    def from_config(cls, values: Mapping[str, Any]) -> StepTimes:
-        """From the settings `simulate.*`. Raises ValueError for a wrong one, or a wrong trace."""
-        given = read_struct(Simulate, values, "simulate.")
+    def of_settings(cls, given: Simulate) -> StepTimes:
+        """Read the trace, if there is one. Raises SettingError for a wrong one."""
         if given.trace is None:
             if given.distribution == "constant" and given.jitter:
                 raise SettingError(
@@ -200,12 +213,9 @@ class JoinLeaveSchedule:
     first: tuple[str, ...]
 
     @classmethod
-    def from_config(cls, values: Mapping[str, Any]) -> JoinLeaveSchedule:
-        """From the resolved configuration of the run. Raises ValueError for a learner that cannot
-        be, or that would join while it is there, or leave while it is not."""
-        given = read_struct(Simulate, values["simulate"], "simulate.")
-        learners = values["learners"]
-        slots = values["algorithm"].get("max_learners") or learners
+    def of_settings(cls, given: Simulate, learners: int, slots: int) -> JoinLeaveSchedule:
+        """Raises SettingError for a learner that cannot be, or that would join while it is there,
+        or leave while it is not."""
         moves: list[Move] = []
         for what, times_by_learner in ((JOIN, given.joins), (LEAVE, given.leaves)):
             for key, times in (times_by_learner or {}).items():

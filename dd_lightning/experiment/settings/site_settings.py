@@ -14,6 +14,8 @@ from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.site_gpus import GPUS_PER_NODE, Gpus, nodes_of, read_gpus
 from dd_lightning.files import is_url
+from dd_lightning.protocol.config import GpuMemory
+from dd_lightning.settings.fields import OF_A_SITE, May, Positive
 from dd_lightning.settings.masking import ARGUMENTS, bare_url
 from dd_lightning.settings.nested import merged
 from dd_lightning.settings.reading import read_struct
@@ -44,26 +46,42 @@ Price = Annotated[float, Meta(ge=0, le=1e12)]
 class Site(Struct, frozen=True, kw_only=True):
     """One entry of `launcher.sites`."""
 
-    ssh: str | None = None  # the destination, as `ssh` takes it; None: somebody runs `join` there
-    tunnel: bool = False  # the learner reaches the syncer through the SSH connection
-    workdir: str | None = None  # where SSH starts it; None: the home directory
-    setup: str | None = None  # None: launcher.setup
-    address: str | None = None  # None: launcher.address
-    proxy: str | None = None  # as DD_PROXY
-    slurm: dict[str, Any] | None = None  # options of sbatch
-    ray: dict[str, Any] | None = None  # options of a Ray task
-    dataset: str | None = None  # sites with the same label hold the same files, and divide them
+    ssh: Annotated[str | None, May.RESUME_SITE] = None
+    """The destination, as `ssh` takes it. With `null`, somebody runs `join` there."""
+    tunnel: Annotated[bool, OF_A_SITE] = False
+    """Whether the learner reaches the syncer through the SSH connection."""
+    workdir: Annotated[str | None, OF_A_SITE] = None
+    """The folder in which SSH starts the learner. `null` means the home directory."""
+    setup: Annotated[str | None, OF_A_SITE] = None
+    """The site's own `launcher.setup`."""
+    address: Annotated[str | None, OF_A_SITE] = None
+    """The site's own `launcher.address`."""
+    proxy: Annotated[str | None, OF_A_SITE] = None
+    """The proxy through which the learner connects, as in `DD_PROXY`."""
+    slurm: Annotated[dict[str, Any] | None, OF_A_SITE] = None
+    """The options of `sbatch`."""
+    ray: Annotated[dict[str, Any] | None, OF_A_SITE] = None
+    """The options of a Ray task."""
+    dataset: Annotated[str | None, OF_A_SITE] = None
+    """Sites with the same label hold the same files, and divide them."""
     task: dict[str, Any] = {}
     trainer: dict[str, Any] = {}
     learner: dict[str, Any] = {}
-    gpus: str | None = None  # the kind and the number of all its GPUs, as H100:8
-    gpu_memory_gb: Annotated[float, Meta(ge=1, le=10_000)] | None = None  # None: that of the kind
+    gpus: Annotated[str | None, May.PLAN] = None
+    """The kind and the number of all the site's GPUs, as `H100:8`."""
+    gpu_memory_gb: Annotated[GpuMemory | None, May.PLAN] = None
+    """The memory of one GPU. `null` means that of its kind."""
     # Only `estimate` reads these.
-    region: str | None = None  # one of network.regions
-    mbit_s: Annotated[float, Meta(ge=0.01, le=1e9)] | None = None  # of its own line, each way
-    step_s: Annotated[float, Meta(gt=0, le=1e9)] | None = None  # None: from the GPUs' figures
-    price: Price | None = None  # of an hour of all its machines
-    egress_price: Price | None = None  # of a GB that leaves its region
+    region: Annotated[str | None, May.PLAN] = None
+    """One of `network.regions`."""
+    mbit_s: Annotated[Annotated[float, Meta(ge=0.01, le=1e9)] | None, May.PLAN] = None
+    """The bandwidth of the site's own connection, in each direction."""
+    step_s: Annotated[Positive | None, May.PLAN] = None
+    """The seconds of a step. With `null`, they follow from the GPUs' figures."""
+    price: Annotated[Price | None, May.PLAN] = None
+    """The price of an hour of all its machines."""
+    egress_price: Annotated[Price | None, May.PLAN] = None
+    """The price of a GB that leaves its region."""
 
     def __post_init__(self) -> None:
         if self.own_gpus is None and self.gpu_memory_gb is not None:

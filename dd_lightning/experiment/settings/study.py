@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
+from dd_lightning.settings.fields import May
 
 LOSS = "validation_loss"
 TOKENS = ("tokens", "tokens_merged")  # every table has one of them
@@ -62,9 +63,9 @@ class StudyPlan(Struct, frozen=True, kw_only=True):
     timeline: tuple[float, float] | None = None
     """Give `[from, to]` in seconds to draw who computes, waits and sends. This needs
     `launcher.step_log=true`."""
-    arm: str | None = None
+    arm: Annotated[str | None, May.NOTHING] = None
     """The name of the chosen group in `study.arms`."""
-    arms: dict[str, Any] | None = None
+    arms: Annotated[dict[str, Any] | None, May.NOTHING] = None
     """Named groups of settings, to which the experiment's own file can refer."""
     labels: dict[str, str] | None = None
     """Other names for swept values in figures and text, such as `{data_parallel: DDP}`."""

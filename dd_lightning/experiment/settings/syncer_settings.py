@@ -1,46 +1,42 @@
-"""The one path by which an experiment's settings reach its syncer.
+"""Translates between a launch's keys and the syncer's names for the same settings.
 
-`SyncerConfig` declares each setting, and the group `syncer` passes through to it whole. So a new
-field needs nothing here, unless the experiment has a key of its own for it or the launcher sets it.
+`SyncerConfig` declares each setting. A launch has it below `syncer`, unless its field is `Spelled`
+otherwise, as `checkpoint.keep` is. A new field needs nothing here.
 """
 
 from __future__ import annotations
 
 import copy
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
+from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.settings.fields import (
+    Derived,
+    Spelled,
+    fields_of,
+)
 from dd_lightning.settings.nested import set_value, value_at
-from dd_lightning.settings.reading import check_keys
+from dd_lightning.settings.reading import check_keys, warn
 
 GROUP = "syncer"
-SHARED = ("algorithm", "timeouts", "learners", "seed")  # the experiment has them by the same names
-ALIASES = {  # the experiment's own keys for fields; `config.yaml` stores the values there
-    "budget_tokens": "budget.tokens",
-    "merge_threads": "merge_threads",
-    "checkpoint_every_s": "checkpoint.every_s",
-    "checkpoint_keep": "checkpoint.keep",
-    "checkpoint_history": "checkpoint.history",
-    "keep_every_tokens": "checkpoint.keep_every_tokens",
-    "mirror_every_s": "checkpoint.mirror_every_s",
-}
 MAX_STEPS = "trainer.max_steps"  # a task's length; that of a script is `syncer.max_steps`
-_OF_SYNCERS = "It follows from syncers=N."
-REFUSED = {  # fields that the group does not take, and what to do instead
-    **{name: f"Give it as {name}, without `{GROUP}.`." for name in SHARED},
-    "format": "",
-    "shard": _OF_SYNCERS,
-    "other_shards": _OF_SYNCERS,
-    "planned": "It follows from launcher.sites.",
-    "proxied": "It follows from network and chaos.",
-    "undecided": "It follows from the settings of algorithm that are auto.",
-    "free_cores": "Give merge_threads or reserved_cores.",
-    "stands_for": "Give simulate.parameters.",
+SHARED = ("algorithm", "timeouts", "learners", "seed")  # a launch has them by the same names
+ALIASES = {  # a launch's own keys for fields; `config.yaml` stores the values there
+    name: spelled.key
+    for name, field in fields_of(SyncerConfig).items()
+    if (spelled := field.mark(Spelled)) and name not in SHARED
 }
-OPEN = tuple(name for name in SyncerConfig.__struct_fields__ if name not in REFUSED)
+REFUSED = {  # fields that the group does not take, and what to do instead
+    name: derived.instead
+    for name, field in fields_of(SyncerConfig).items()
+    if (derived := field.mark(Derived))
+} | {name: f"Give it as {name}, without `{GROUP}.`." for name in SHARED}
+OPEN = tuple(name for name in fields_of(SyncerConfig) if name not in REFUSED)
+# the keys at the top of a launch's settings that belong to the syncer alone
+OF_SYNCER = ("algorithm", "timeouts", *dict.fromkeys(key.split(".")[0] for key in ALIASES.values()))
 
 
 def stored_key(key: str) -> str:
@@ -67,33 +63,38 @@ def with_stored_keys(values: Mapping[str, Any]) -> dict[str, Any]:
     if "script" not in (result.get("task") or ()):
         refused = REFUSED | {"max_steps": f"Give a task's length as {MAX_STEPS}."}
     for name in sorted(group.keys() & refused):
-        raise SettingError(f"{GROUP}.{name} cannot be set here. {refused[name]}")
+        raise SettingError(f"{GROUP}.{name} cannot be set here. {refused[name]}".strip())
     check_keys(group, OPEN, f"{GROUP}.")
     for name in sorted(group.keys() & ALIASES):
         alias = ALIASES[name]
         value = group.pop(name)
         if (aliased := value_at(result, alias)) not in (None, value, getattr(SyncerConfig(), name)):
             message = f"{alias}={aliased} has no effect beside {GROUP}.{name}={value}."
-            warnings.warn(message, stacklevel=3)
+            warn(message)
         set_value(result, alias, value)
     return result
 
 
-def syncer_config(values: Mapping[str, Any], **decided: Any) -> SyncerConfig:
-    """Return the syncer's settings. A SettingError names a setting by the experiment's key.
+def gathered(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a launch's settings with all of the syncer's in one `SyncerConfig`, as `syncer`.
 
-    Args:
-        values: an experiment's configuration, after `with_stored_keys`.
-        decided: the fields that the launcher works out.
+    A SettingError names a setting by the launch's key.
     """
     keys = {name: stored_key(f"{GROUP}.{name}") for name in OPEN} | {name: name for name in SHARED}
-    if "script" not in values["task"]:
+    groups = {key.partition(".")[0] for key in ALIASES.values() if "." in key}
+    for group in sorted(groups):
+        names = [key.partition(".")[2] for key in ALIASES.values() if key.startswith(f"{group}.")]
+        if not isinstance(own := values.get(group, {}), Mapping):
+            raise refuse(group, own, f"a mapping of {', '.join(names)}")
+        check_keys(own, names, f"{group}.")
+    if "script" not in (values.get("task") or ()):
         keys["max_steps"] = MAX_STEPS
-    fields = {name: value_at(values, key) for name, key in keys.items()} | decided
+    given = {
+        name: value for name, key in keys.items() if (value := value_at(values, key)) is not None
+    }
     try:
-        return SyncerConfig.load(
-            {name: value for name, value in fields.items() if value is not None}
-        )
+        syncer = SyncerConfig.load(given)
     except SettingError as error:
         name, _, rest = str(error).partition(" ")
         raise SettingError(f"{keys.get(name, name)} {rest}") from error
+    return {key: value for key, value in values.items() if key not in OF_SYNCER} | {GROUP: syncer}

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import IO, Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.settings.chaos import FaultPlan
+from dd_lightning.experiment.settings.experiment import Experiment
+from dd_lightning.experiment.settings.learner import learner_values
 from dd_lightning.experiment.settings.simulated import STEPS
-from dd_lightning.experiment.settings.tree import Experiment, learner_values, run_shape
 from dd_lightning.experiment.training.faults.callback import FaultCallback
 from dd_lightning.learner.lightning import Callback, LightningModule, Trainer
 from dd_lightning.learner.loops.trainer_loops import UncopiedCallback
@@ -34,7 +34,7 @@ def callbacks_of_run(values: Mapping[str, Any], learner: str, folder: Path) -> l
         callbacks.append(StepFloor(experiment.step_floor_s))
     if own_rank() != 0:
         return callbacks  # what follows is for the learner as a whole
-    plan = FaultPlan.load(experiment.chaos, run_shape(values))
+    plan = experiment.fault_plan()
     if plan.kinds:  # after the floor: what it lengthens is the padded step
         callbacks.append(FaultCallback(plan, learner, folder.parent.parent))
     if experiment.launcher.step_log:

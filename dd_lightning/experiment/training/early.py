@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
-from dd_lightning.experiment.settings.tree import at_home, learner_values
+from dd_lightning.experiment.settings.learner import learner_values
+from dd_lightning.experiment.settings.task import at_home
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.yaml_files import read_stored
 

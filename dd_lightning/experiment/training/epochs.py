@@ -15,7 +15,7 @@ from lightning.pytorch.strategies import SingleDeviceStrategy
 from torch.utils.data import DataLoader
 
 from dd_lightning.algorithm.checks import refuse
-from dd_lightning.experiment.settings.tree import Experiment
+from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.training.task import build_module, check_task, takes_slots
 from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.tar_shards import is_pipeline

@@ -34,14 +34,9 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch import nn
 
 from dd_lightning.errors import ExitCode, SettingError, report_error
+from dd_lightning.experiment.settings.experiment import Experiment
+from dd_lightning.experiment.settings.learner import GROUPS, Learner, data_share, learner_values
 from dd_lightning.experiment.settings.site_settings import RUN_DATASET, Share
-from dd_lightning.experiment.settings.tree import (
-    GROUPS,
-    Experiment,
-    Learner,
-    data_share,
-    learner_values,
-)
 from dd_lightning.experiment.training.callbacks import IgnoredSettings, callbacks_of_run, own_rank
 from dd_lightning.experiment.training.data_slots import SlotData
 from dd_lightning.experiment.training.learner_flags import make_parser
@@ -152,7 +147,7 @@ def train(
         learner=learner,
         inner=inner_of(experiment.learner.name, module, ranks["devices"] * nodes, nodes),
         data="none" if takes_slots(values) else division,
-        connect_timeout=max(values["timeouts"]["connect"], experiment.launcher.queue_s),
+        connect_timeout=max(experiment.syncer.timeouts.connect, experiment.launcher.queue_s),
         own_order=False if reads_all else "auto",  # no other learner reads this site's files
         own_randomness=experiment.learner.own_randomness,
         data_slot=slot,
@@ -170,12 +165,12 @@ def train(
         if last is None and _checkpoints_in(folder / CHECKPOINTS):
             last = "last"  # so rank 0 alone verifies it, and takes an older one if it is damaged
         checkpoints = Checkpoints(
-            interval_s=experiment.checkpoint.learner_interval_s,
+            interval_s=experiment.learner_checkpoint_s,
             replaces=checkpoint is None,
             dirpath=str(folder / CHECKPOINTS),
             save_last="link",
             save_top_k=1,
-            train_time_interval=timedelta(seconds=experiment.checkpoint.learner_interval_s()),
+            train_time_interval=timedelta(seconds=experiment.learner_checkpoint_s()),
         )
         callbacks = [
             checkpoints,

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.experiment.settings.tree import learner_values
+from dd_lightning.experiment.settings.learner import learner_values
 from dd_lightning.experiment.training.callbacks import callbacks_of_run
 from dd_lightning.learner.learner import Learner
 from dd_lightning.settings.yaml_files import read_stored

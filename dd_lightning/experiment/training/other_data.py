@@ -11,7 +11,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.settings.tree import is_streamed
+from dd_lightning.experiment.settings.task import is_streamed
 from dd_lightning.experiment.training.task import Trained, build_data
 
 PREFIX = "task.data."

@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from dd_lightning.experiment.settings.permissions import (
-    OPTIMIZER,
-    May,
-    keys_with,
-    permissions_of,
-)
+from dd_lightning.experiment.settings.permissions import keys_with, permissions_of
 from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
+from dd_lightning.experiment.settings.task import OPTIMIZER
+from dd_lightning.settings.fields import May
 from dd_lightning.settings.nested import value_at
 
 STEERABLE = keys_with(May.STEER)  # beside the optimizer's

@@ -31,15 +31,10 @@ from dd_lightning.commands.export_sources import read_weights
 from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
 from dd_lightning.experiment.run_files import CONFIG
-from dd_lightning.experiment.settings.tree import (
-    GROUPS,
-    Experiment,
-    at_home,
-    data_files,
-    data_share,
-    is_data_parallel,
-    learner_values,
-)
+from dd_lightning.experiment.settings.baseline import is_data_parallel
+from dd_lightning.experiment.settings.experiment import Experiment
+from dd_lightning.experiment.settings.learner import GROUPS, data_files, data_share, learner_values
+from dd_lightning.experiment.settings.task import at_home
 from dd_lightning.experiment.training.early import AFTER_STDIN, FROZEN, PARAMETERS, REFUSED
 from dd_lightning.experiment.training.task_trainer import (
     accelerator_here,

@@ -23,6 +23,7 @@ from dd_lightning.experiment.job_sizes import (
     state_parts,
     with_expected_merge,
 )
+from dd_lightning.experiment.settings.baseline import is_data_parallel
 from dd_lightning.experiment.settings.command_line import (
     check_learners,
     check_site_keys,
@@ -32,7 +33,7 @@ from dd_lightning.experiment.settings.composing import compose, in_one_line
 from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.site_ranks import values_of
 from dd_lightning.experiment.settings.site_settings import sites_of, with_sites
-from dd_lightning.experiment.settings.tree import NO_NETWORK, check_settings, is_data_parallel
+from dd_lightning.experiment.settings.tree import NO_NETWORK, check_settings
 from dd_lightning.lab.commands.estimate_flags import make_parser
 from dd_lightning.lab.commands.estimate_model import (
     BATCH,
@@ -135,7 +136,7 @@ class _Question:
         self._trained = None if given else trained_tensors(settings.values)
         self.parameters = int(given or sum(math.prod(one.shape) for one in self._trained or ()))
         self.is_plan = any(site.gpus for site in self._sites.values())
-        self.budget = experiment.budget.tokens or 0
+        self.budget = experiment.syncer.budget_tokens or 0
         self._device = "gpu" if self.is_plan else arguments.device or ("gpu" if given else "cpu")
         self.assumptions: list[str] = []  # of the plan
         self._measured_s: dict[tuple[int, int | None], float] = {}

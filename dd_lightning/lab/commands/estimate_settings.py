@@ -10,6 +10,7 @@ from typing import Any
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.command_line import with_open_keys
+from dd_lightning.experiment.settings.learner import learner_values
 from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.site_gpus import gpus_per_node, nodes_of
 from dd_lightning.experiment.settings.site_settings import (
@@ -19,7 +20,7 @@ from dd_lightning.experiment.settings.site_settings import (
     all_faults,
     sites_of,
 )
-from dd_lightning.experiment.settings.tree import Settings, learner_values
+from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.lab.commands.estimate_model import BATCH, Workloads
 from dd_lightning.lab.commands.estimate_places import Places, places_of, region_of
 from dd_lightning.lab.report.stored_settings import name_of

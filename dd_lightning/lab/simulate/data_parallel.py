@@ -23,7 +23,7 @@ from dd_lightning.experiment.running.course import Outcome
 from dd_lightning.experiment.running.finish import finish_run
 from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.simulated import StepTimes
-from dd_lightning.experiment.settings.tree import DataParallel, Settings
+from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.learner import CHECKPOINTS
 from dd_lightning.experiment.training.task import check_validation
 from dd_lightning.host.interrupt import Interrupt
@@ -81,7 +81,7 @@ class DataParallelRun:
         # values before the first step
         self._checkpoints: list[Path] = []
         self._checkpoint_at_s = 0.0
-        self._checkpoint_every_s = settings.experiment.checkpoint.learner_interval_s()
+        self._checkpoint_every_s = settings.experiment.learner_checkpoint_s()
         self._newest: tuple[dict[str, Tensor], str]  # values and name of the last one
         self._points = CurvePoints(settings.values, self._count_weights if draw else None)
         self._evaluated = ""  # name of a checkpoint
@@ -121,14 +121,16 @@ class DataParallelRun:
 
     def _start(self, writer: TapeWriter) -> None:
         values, settings = self._values, self._settings
-        count, seed = values["learners"], values["seed"]
+        experiment = settings.experiment
+        count, seed = experiment.learners, experiment.seed
+        assert experiment.baseline is not None  # which has chosen this class
         self._tape = JobTape(writer, values)
-        times = StepTimes.from_config(values["simulate"])
+        times = StepTimes.of_settings(experiment.simulate)
         network = settings.network
         if settings.faults.needs_proxy and not network.needs_proxy:
             network = unshaped(network)
         self._course = Course(
-            DataParallel.of(values),
+            experiment.baseline,
             [times.of(index, seed) for index in range(count)],
             Ring(network, seed),
             FaultTimes(settings.faults, values["trainer"]["max_steps"]),

@@ -30,6 +30,7 @@ from msgspec import structs
 from torch import Tensor
 
 from dd_lightning.algorithm.grace import quantile
+from dd_lightning.experiment.settings.baseline import DataParallel
 from dd_lightning.experiment.settings.chaos import FaultPlan
 from dd_lightning.experiment.settings.faults import (
     AWAY,
@@ -42,7 +43,6 @@ from dd_lightning.experiment.settings.faults import (
     proxy_command,
 )
 from dd_lightning.experiment.settings.network import WanProfile
-from dd_lightning.experiment.settings.tree import DataParallel
 from dd_lightning.lab.network.link import Direction, LinkModel, LinkPath, PathFaults
 from dd_lightning.records.tape import SCHEMA, TapeWriter
 from dd_lightning.syncer.status import package_versions, without_paths

@@ -359,7 +359,7 @@ class VirtualLearner(VirtualProcess, Callback):
                 )
             )
         experiment = self._settings.experiment
-        every_s = experiment.checkpoint.learner_interval_s(experiment.simulate.parameters or 0)
+        every_s = experiment.learner_checkpoint_s(experiment.simulate.parameters or 0)
         callbacks.append(VirtualCheckpoint(self._folder / CHECKPOINTS, every_s, now))
         try:
             train(

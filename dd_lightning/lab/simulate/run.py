@@ -22,7 +22,7 @@ from dd_lightning.experiment.running.course import Outcome, Run
 from dd_lightning.experiment.running.roles import SYNCER, learner_role, syncer_index, syncer_role
 from dd_lightning.experiment.running.supervisor import SupervisedProcesses, Supervisor
 from dd_lightning.experiment.running.view import View
-from dd_lightning.experiment.settings.simulated import JOIN, JoinLeaveSchedule, Move, StepTimes
+from dd_lightning.experiment.settings.simulated import JOIN, Move, StepTimes
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.evaluator import INITIAL
 from dd_lightning.experiment.training.task import prepare_task
@@ -96,7 +96,7 @@ class VirtualHost:
     def __init__(self, settings: Settings, folder: Path, view: View, draw: bool = False) -> None:
         self._settings, self._folder, self._say = settings, folder, view.say
         self.time, self.interrupt = VirtualTime(), Interrupt()
-        schedule = JoinLeaveSchedule.from_config(settings.values)
+        schedule = settings.experiment.joins_and_leaves()
         self._first, self._moves = schedule.first, list(schedule.moves)  # those still to come
         self._evaluator = VirtualEvaluator(settings.values, folder)
         self._points = CurvePoints(settings.values, self._evaluator.count_weights if draw else None)
@@ -114,7 +114,7 @@ class VirtualHost:
             self.time, profile, settings.experiment.seed, controlled, stand_in
         )
         self._disk, clock = VirtualDisk(), self.time.clock
-        self._step_times = StepTimes.from_config(settings.values["simulate"])
+        self._step_times = StepTimes.of_settings(settings.experiment.simulate)
         self._durations: dict[int, Iterator[float]] = {}  # of steps, by learner
         self._lives: Counter[str] = Counter()  # by role
         supervisor = Supervisor(settings.max_restarts, settings.restart_after_s)

@@ -23,7 +23,8 @@ from dd_lightning.errors import ExitCode, report_error
 from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.experiment.running.course import Run
 from dd_lightning.experiment.running.view import View
-from dd_lightning.experiment.settings.tree import LAST, check_settings
+from dd_lightning.experiment.settings.launcher import LAST
+from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.host.processes import leave_at_once
 from dd_lightning.host.users import writing_privately
 from dd_lightning.lab.report.page import report_run

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Iterable
 from contextlib import nullcontext
 from contextvars import ContextVar
 from pathlib import Path
@@ -39,6 +38,7 @@ from dd_lightning.experiment.running.view import (
     open_view,
     result_lines,
 )
+from dd_lightning.experiment.settings.baseline import is_data_parallel
 from dd_lightning.experiment.settings.command_line import (
     check_command_line,
     check_learners,
@@ -52,23 +52,17 @@ from dd_lightning.experiment.settings.hydra_files import (
     use_our_yaml_reader,
 )
 from dd_lightning.experiment.settings.library_logs import quiet_libraries
+from dd_lightning.experiment.settings.loggers import name_aim_experiment
 from dd_lightning.experiment.settings.refusals import check_flags, check_headers, one_line
 from dd_lightning.experiment.settings.site_ranks import values_of, with_kept_ranks
 from dd_lightning.experiment.settings.site_settings import SITES, with_sites
-from dd_lightning.experiment.settings.tree import (
-    Settings,
-    check_settings,
-    is_data_parallel,
-    name_aim_experiment,
-    with_order,
-)
+from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.extras import missing_extra
 from dd_lightning.host.processes import ChildFailed, leave_at_once
 from dd_lightning.lab.commands.shared_flags import as_settings
 from dd_lightning.lab.report.aim_view import with_choices
 from dd_lightning.lab.report.code_versions import record_code
 from dd_lightning.lab.report.measures import check_study, objective_of
-from dd_lightning.lab.report.stored_settings import only_draws
 from dd_lightning.launch import sweep
 from dd_lightning.launch.clusters.cluster import RUNNING, engine_of, submit_run, watch_run
 from dd_lightning.launch.clusters.engine import NoAnswer
@@ -117,7 +111,7 @@ def main(argv: list[str] | None = None) -> None:
     warnings.filterwarnings("ignore", ".*LeafSpec")  # torch says it of Lightning, in every job
     use_our_yaml_reader()
     SHOWS_DETAILS.set("--details" in sys.argv)
-    sys.argv[1:] = allow_engine_options(word for word in sys.argv[1:] if word != "--details")
+    sys.argv[1:] = with_open_keys(word for word in sys.argv[1:] if word != "--details")
     shows_all = wants_traceback()
     try:
         sys.argv[1:] = as_settings(sys.argv[1:])
@@ -138,14 +132,6 @@ def main(argv: list[str] | None = None) -> None:
         ) from None
     finally:
         close_fork_server()
-
-
-def allow_engine_options(words: Iterable[str]) -> list[str]:
-    """The command line, with those options marked that no configuration lists: the own ones of a
-    cluster's engine, the syncer's, and `study.*`."""
-    return [
-        f"++{word}" if only_draws(word.split("=")[0]) else word for word in with_open_keys(words)
-    ]
 
 
 @hydra.main(version_base="1.3", config_path="pkg://dd_lightning.conf", config_name="config")
@@ -350,7 +336,7 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
             print(f"warning: {sentence}", file=sys.stderr, flush=True)
     else:
         experiment = HydraConfig.get().runtime.choices.get("experiment")
-        values = with_order(name_aim_experiment(values, experiment), "mixed")
+        values = name_aim_experiment(values, experiment)
         values = with_choices(values, HydraConfig.get().runtime.choices, own_code(values))
     settings = check_settings(values)
     check_study(settings.values)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dd_lightning.experiment.settings.tree import Experiment
+from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.host.forks import PYTHON
 from dd_lightning.scheduler import RUN_CONFIG
 

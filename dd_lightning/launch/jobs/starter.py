@@ -29,7 +29,9 @@ from dd_lightning.experiment.running.roles import (
     syncer_index,
     syncer_role,
 )
-from dd_lightning.experiment.settings.tree import Settings, learner_values, parse_listen
+from dd_lightning.experiment.settings.launcher import parse_listen
+from dd_lightning.experiment.settings.learner import learner_values
+from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.early import (
     AFTER_STDIN,
     FROZEN,
@@ -241,7 +243,7 @@ class ProcessStarter:
         """
         settings, folder = self._settings, self._folder
         command = _python("-m", "dd_lightning.cli", "syncer")
-        if settings.experiment.merge_threads == AUTO and settings.syncer.reserved_cores is None:
+        if settings.syncer.merge_threads == AUTO and settings.syncer.reserved_cores is None:
             command += [f"reserved_cores={self._cores_of_others()}"]
         address = self.address.split(",")[index] if self.address else ""
         command += syncer_arguments(settings, folder, index, resume, address)

@@ -17,14 +17,16 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.run_files import CONFIG, SYNCER_CONFIG
-from dd_lightning.experiment.settings.permissions import FILES, May, permissions_of
+from dd_lightning.experiment.settings.permissions import permissions_of
 from dd_lightning.experiment.settings.syncer_settings import stored_key, syncer_key
+from dd_lightning.experiment.settings.task import FILES
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.steering import is_among, is_steerable, of_site
 from dd_lightning.files import appearing, sync_folder, taking_turns
 from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records.tape import SUMMARY
+from dd_lightning.settings.fields import May
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.nested import set_value, value_at
 from dd_lightning.settings.yaml_files import read_stored, write_stored

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.algorithm.checks import refuse
-from dd_lightning.experiment.settings.permissions import OPTIMIZER
 from dd_lightning.experiment.settings.site_settings import sites_of
 from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
+from dd_lightning.experiment.settings.task import OPTIMIZER
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.steering import (
     has_one_rate,

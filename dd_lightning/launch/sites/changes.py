@@ -14,12 +14,14 @@ from typing import Any
 
 from dd_lightning.checksums import write_json
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.settings.permissions import FILES, May, permissions_of
+from dd_lightning.experiment.settings.permissions import permissions_of
 from dd_lightning.experiment.settings.site_settings import OVERRIDABLE, read_site, sites_of
 from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
+from dd_lightning.experiment.settings.task import FILES
 from dd_lightning.experiment.training.steering import is_among, of_site
 from dd_lightning.launch.sites.site_file import FOLDER, SiteFile, settings_of_site, with_site
 from dd_lightning.records.site_reports import CHANGES
+from dd_lightning.settings.fields import May
 from dd_lightning.settings.nested import set_value, value_at
 from dd_lightning.transport.keys import make_private_folder
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dd_lightning.commands.rehearsal import Rank, check_device
 from dd_lightning.errors import SettingError, report_error
-from dd_lightning.experiment.settings.tree import Experiment
+from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.training.learner import check_gpus
 from dd_lightning.experiment.training.task import accelerator_here, check_task
 from dd_lightning.settings.masking import mask_output

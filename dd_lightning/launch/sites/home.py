@@ -20,6 +20,7 @@ from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.experiment.run_files import CONFIG, KEYS
 from dd_lightning.experiment.running.course import WATCH_S, Outcome, Run
 from dd_lightning.experiment.running.view import View
+from dd_lightning.experiment.settings.overrides import check_site
 from dd_lightning.experiment.settings.script_arguments import command_line
 from dd_lightning.experiment.settings.site_settings import (
     SITES,
@@ -29,7 +30,7 @@ from dd_lightning.experiment.settings.site_settings import (
     sites_of,
     with_ranks,
 )
-from dd_lightning.experiment.settings.tree import Settings, check_site
+from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.files import remove_partials, taking_turns, write_atomically
 from dd_lightning.lab.report.page import report_run
 from dd_lightning.launch.clusters.head import HeadHost

@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 from dd_lightning.experiment.run_files import CONFIG
-from dd_lightning.experiment.settings.tree import Experiment
+from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.host.processes import THREAD_VARIABLES
 from dd_lightning.launch.jobs.learner_command import learner_identity
 from dd_lightning.launch.sites.site_file import (
@@ -101,5 +101,5 @@ class LocalSite:
             "PYTHONUNBUFFERED": "1",
             **learner_identity(str(self.folder), self.file.name, self.copy),
             UNSENT: str(self.unsent),
-            "DD_CODEC": json.dumps(experiment.algorithm.get("codec")),
+            "DD_CODEC": json.dumps(experiment.syncer.algorithm.codec),
         }

@@ -13,9 +13,9 @@ from dd_lightning.experiment.running.restarts import (
     QUICK_CRASH_S,
 )
 from dd_lightning.experiment.running.roles import learner_role
-from dd_lightning.experiment.settings.chaos import FaultPlan
+from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.settings.network import WanProfile
-from dd_lightning.experiment.settings.tree import NO_NETWORK, Experiment, Settings, run_shape
+from dd_lightning.experiment.settings.tree import NO_NETWORK, Settings
 from dd_lightning.host.logs import failure_reason
 from dd_lightning.launch.clusters.cluster import ASK_ENGINE_MOST_S, ASK_ENGINE_S, engine_of
 from dd_lightning.launch.clusters.engine import NoAnswer, RunProcesses, ended_jobs, learner_job
@@ -94,5 +94,5 @@ class SchedulerJob:
             msgspec.structs.replace(experiment, learners=1),
             SyncerConfig(),
             WanProfile.from_config(NO_NETWORK),
-            FaultPlan.load(experiment.chaos, run_shape(values)),
+            experiment.fault_plan(),
         )

@@ -13,7 +13,9 @@ import yaml
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.run_files import KEYS
 from dd_lightning.experiment.running.configs import make_folders
-from dd_lightning.experiment.settings.permissions import OPTIMIZER, May, keys_with, permissions_of
+from dd_lightning.experiment.settings.experiment import Experiment
+from dd_lightning.experiment.settings.overrides import check_site
+from dd_lightning.experiment.settings.permissions import keys_with, permissions_of
 from dd_lightning.experiment.settings.site_settings import (
     LOOPBACK,
     RUN_DATASET,
@@ -23,9 +25,10 @@ from dd_lightning.experiment.settings.site_settings import (
     shares_of,
     sites_of,
 )
-from dd_lightning.experiment.settings.tree import Experiment, check_site, is_streamed
+from dd_lightning.experiment.settings.task import OPTIMIZER, is_streamed
 from dd_lightning.experiment.training.steering import has_one_rate
 from dd_lightning.files import write_atomically
+from dd_lightning.settings.fields import May
 from dd_lightning.settings.nested import merged, value_at
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import checksum_line, read_checked

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from dd_lightning.errors import ExitCode
 from dd_lightning.experiment.running.restarts import MOST_BACK_OFF_S
+from dd_lightning.experiment.settings.launcher import Launcher
 from dd_lightning.experiment.settings.site_settings import Site
-from dd_lightning.experiment.settings.tree import Launcher
 from dd_lightning.host.logs import NewLines
 from dd_lightning.host.processes import Child
 from dd_lightning.launch.sites.background import ATTACHED

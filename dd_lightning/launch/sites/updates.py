@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from dd_lightning.errors import OutageError, SettingError
+from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
-from dd_lightning.experiment.settings.tree import Experiment
 from dd_lightning.launch.sites.changes import ARGUMENTS, current_settings, trains_alike
 from dd_lightning.launch.sites.local_site import LocalSite
 from dd_lightning.launch.sites.site_file import (

@@ -2,9 +2,10 @@
 
 import pytest
 
-from dd_lightning.experiment.settings.permissions import PERMISSIONS, May, permissions_of
+from dd_lightning.experiment.settings.permissions import PERMISSIONS, permissions_of
 from dd_lightning.experiment.settings.site_settings import Site
 from dd_lightning.experiment.settings.syncer_settings import ALIASES
+from dd_lightning.settings.fields import May
 
 pytestmark = pytest.mark.unit
 

@@ -10,13 +10,14 @@ import yaml
 
 from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.learner import data_share
 from dd_lightning.experiment.settings.site_settings import (
     parse_entry,
     shares_of,
     sites_of,
     with_sites,
 )
-from dd_lightning.experiment.settings.tree import check_settings, data_share
+from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.launch.commands.run import to_overrides
 from dd_lightning.launch.sites.remote_shell import remote_script
 from dd_lightning.launch.sites.site_file import SiteFile, site_path

@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from dd_lightning.experiment.settings.tree import check_settings, data_share
+from dd_lightning.experiment.settings.learner import data_share
+from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.learner import train
 from dd_lightning.experiment.training.task import check_task, validation_trainer
 from dd_lightning.host.disks import is_on_network_disk

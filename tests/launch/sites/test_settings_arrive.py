@@ -13,10 +13,13 @@ import pytest
 import torch
 
 from dd_lightning.experiment.running.configs import write_configs
-from dd_lightning.experiment.settings.permissions import JOB_OPTIONS, May, keys_with
+from dd_lightning.experiment.settings.experiment import Experiment
+from dd_lightning.experiment.settings.launcher import JOB_OPTIONS
+from dd_lightning.experiment.settings.learner import data_share
+from dd_lightning.experiment.settings.permissions import keys_with
 from dd_lightning.experiment.settings.site_settings import OVERRIDABLE, Site, parse_entry
 from dd_lightning.experiment.settings.syncer_settings import syncer_key
-from dd_lightning.experiment.settings.tree import Experiment, check_settings, data_share
+from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.learner import train
 from dd_lightning.experiment.training.steering import STEERABLE, is_among
 from dd_lightning.experiment.training.task import build_data
@@ -35,6 +38,7 @@ from dd_lightning.launch.sites.site_file import (
 from dd_lightning.launch.sites.ssh import ATTACH
 from dd_lightning.learner.learner import Learner
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.settings.fields import May
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.syncer.settings import load_config
 from dd_lightning.transport.addresses import locate
