@@ -1,4 +1,4 @@
-"""Reads settings from the classes that take them, for `configuration_reference.py`.
+"""Reads a task's settings from the classes that take them, for `configuration_reference.py`.
 
 A setting's meaning is its entry under `Args:`, else the comment beside or above its field.
 """
@@ -12,13 +12,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-SYNCER = "protocol.config.SyncerConfig"
 OF_FILES = {  # by file of conf/ and prefix: the classes that no `_target_` names
-    "config": {"study.": "experiment.settings.study.StudyPlan"},
-    "learner/single": {"learner.": "experiment.settings.tree.Learner"},
-    "algorithm/auto": {"algorithm.": "protocol.config.AlgorithmConfig"},
-    "timeouts/default": {"timeouts.": "protocol.config.Timeouts"},
-    "network/none": {"network.links.PAIR.": "lab.network.profiles.Link"},
     "task/text": {"task.data.": "tasks.text.prepare.TextData"},
     "task/text_moe": {"task.data.": "tasks.text.prepare.TextData"},
     "task/vision": {"task.data.": "tasks.vision.prepare.VisionData"},
@@ -32,12 +26,7 @@ OF_ARGUMENTS = {  # a module's arguments that are mappings
     "resnet": "tasks.vision.settings.ResNetConfig",
     "contrast": "tasks.vision_language.settings.ContrastConfig",
 }
-NOT_FOR_USERS = {
-    *("algorithm", "timeouts"),  # groups, with sections of their own
-    *("data_slot", "num_data_slots", "proxied", "undecided", "scale", "connections"),  # we set
-    *("free_cores", "stands_for", "share"),  # we set
-}
-IN_EFFECT = {"network.links.PAIR.tcp": "bbr"}  # the class keeps the default of stored profiles
+NOT_FOR_USERS = ("data_slot", "num_data_slots")  # we set them
 UNUSED = {  # what a shared class takes, and this task does not use or sets itself
     "task/clip": ("task.data.text",),
     "task/vlm": ("task.data.zero_shot",),
@@ -67,7 +56,7 @@ def keys_behind(file: str, given: Mapping[str, str]) -> list[Key]:
     for prefix, path in classes:
         for key in keys_of_class(path):
             name = prefix + key.name
-            keys.setdefault(name, Key(name, IN_EFFECT.get(name, key.default), key.meaning))
+            keys.setdefault(name, Key(name, key.default, key.meaning))
     return [key for name, key in keys.items() if not name.startswith(UNUSED.get(file, ()))]
 
 

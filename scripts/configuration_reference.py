@@ -2,42 +2,40 @@
 
 python scripts/configuration_reference.py [--check]
 
-It lists every key with its default and its meaning, and every choice of every group. The meaning of
-a key is the comment on its line, else the comment above it. Keys that no file sets are explained in
-configuration_meanings.yaml, or else by their class.
+It lists every key with its default and its meaning, and every choice of every group. A setting's
+meaning is the help of its field. A task's keys are the arguments of its classes: their meaning is
+the comment in the task's file, else their entry in configuration_meanings.yaml or in their class.
 """
 
 from __future__ import annotations
 
 import argparse
+import inspect
 import re
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import yaml
-from configuration_classes import SYNCER, Key, keys_behind, keys_of_class
+from configuration_classes import Key, keys_behind
+from omegaconf import OmegaConf
+
+from dd_lightning.experiment.settings.composing import compose
+from dd_lightning.experiment.settings.experiment import Experiment
+from dd_lightning.experiment.settings.network import LINK_SETTINGS, Link
+from dd_lightning.experiment.settings.permissions import SETTINGS
+from dd_lightning.experiment.settings.study import StudyPlan
+from dd_lightning.experiment.settings.syncer_settings import ALIASES, OPEN
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.settings.fields import Derived, Field, fields_of
+from dd_lightning.settings.nested import is_below, value_at
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "configuration.md"
-DETAILED = {  # files whose keys are listed, and what stands before a key when it is set
-    "config": "",
-    "algorithm/auto": "algorithm.",
-    "algorithm/data_parallel": "algorithm.",
-    "network/none": "network.",
-    "chaos/none": "chaos.",
-    "chaos/poisson": "chaos.",
-    "launcher/local": "launcher.",
-    "launcher/slurm": "launcher.",
-    "launcher/ray": "launcher.",
-    "launcher/sites": "launcher.",
-    "learner/single": "learner.",
-    "simulate/default": "simulate.",
-    "trainer/default": "trainer.",
-    "timeouts/default": "timeouts.",
-}
-TITLES = {
+SECTIONS = {  # the title for each choice whose keys are listed
     "config": "The run",
     "algorithm/auto": "The algorithm",
     "algorithm/data_parallel": "The data-parallel baseline",
@@ -53,6 +51,12 @@ TITLES = {
     "trainer/default": "The Trainer",
     "timeouts/default": "Timeouts",
 }
+GROUPS = {name.partition("/")[0] for name in SECTIONS}
+BESIDE = {  # a choice that lists only the keys in which it differs from this one
+    "algorithm/data_parallel": "algorithm/diloco",
+    **{f"launcher/{name}": "launcher/local" for name in ("slurm", "ray", "sites")},
+}
+OF_SYNCER_ALONE = ("shard", "other_shards", "planned")  # which a launch derives
 MEANINGS = Path(__file__).with_name("configuration_meanings.yaml")
 HEAD = """# Settings
 
@@ -70,7 +74,6 @@ FAMILIES = {  # of files whose common keys are listed once
     "pretraining tasks": ("task/causal_lm", "task/classifier", "task/clip", "task/vlm"),
     "small tasks": ("task/text", "task/vision", "task/vision_language"),
 }
-BASES = {"algorithm/auto": "algorithm/paper"}  # listed with the keys that they inherit
 NOT_KEYS = ("defaults", "hydra")
 
 
@@ -98,8 +101,11 @@ def configuration_reference(conf: Path) -> str:
     chosen = [(group, one) for group, one in chosen if "hydra/" not in group]
     defaults = [f"`{group}={one}`" for group, one in chosen if one not in (None, "default")]
     parts = [HEAD.format(defaults=", ".join(defaults))]
-    tasks = {f"task/{path.stem}": "task." for path in sorted((conf / "task").glob("*.yaml"))}
-    keys = {name: _explained(conf, name, prefix) for name, prefix in (DETAILED | tasks).items()}
+    tasks = {
+        f"task/{path.stem}": [replace(key, name=f"task.{key.name}") for key in keys_of(path)]
+        for path in sorted((conf / "task").glob("*.yaml"))
+    }
+    keys = {name: keys_of_choice(name) for name in SECTIONS} | tasks
     family_of = {name: family for family, names in FAMILIES.items() for name in names}
     common = {
         family: [key for key in keys[first] if all(key in keys[name] for name in others)]
@@ -107,7 +113,7 @@ def configuration_reference(conf: Path) -> str:
     }
     told: set[tuple[str, str]] = set()
     for name, own in keys.items():
-        about = _head_comment(conf / f"{name}.yaml")
+        about = _about(conf, name)
         if family := family_of.get(name):
             if name == FAMILIES[family][0]:
                 members = ", ".join(f"`{one.replace('/', '=')}`" for one in FAMILIES[family])
@@ -116,14 +122,22 @@ def configuration_reference(conf: Path) -> str:
             about += f" [More keys](#all-{family.replace(' ', '-')})."
         parts.append(_section(_title(name), about, own, told))
     about = "Add these with a plus, as `+task.module.optimizer.final_ratio=0`."
-    parts.append(_section("Keys that no file sets", about, _unset(keys), told))
+    parts.append(_section("Keys that no file sets", about, [*_unlisted(), *_unset(tasks)], told))
     about = (
         "A syncer that you start yourself takes these keys, `algorithm.*` and `timeouts.*`, on its "
         "command line or in the file of `--config`. "
         "`launch` and `run` take them by the same names, except `shard`, `other_shards` and "
         "`planned`. In an experiment's file they stand below `syncer:`."
     )
-    syncer = [_reworded(key) for key in keys_of_class(SYNCER)]
+    syncer = [
+        _key(name, field, field.default)
+        for name, field in fields_of(SyncerConfig).items()
+        if name in ("learners", "seed", *OPEN, *OF_SYNCER_ALONE)
+    ]
+    for index, key in enumerate(syncer):
+        if ALIASES.get(key.name, key.name) != key.name:
+            meaning = f"This is the syncer's name for `{ALIASES[key.name]}`."
+            syncer[index] = replace(key, meaning=meaning)
     parts.append(_section("dd-lightning syncer", about, syncer, told))
     parts.append("## Choices of the groups\n")
     for group in sorted({path.parent for path in conf.glob("*/*.yaml")}):
@@ -143,7 +157,59 @@ def configuration_reference(conf: Path) -> str:
 
 
 def _title(name: str) -> str:
-    return TITLES.get(name, name.replace("task/", "The task "))
+    return SECTIONS.get(name, name.replace("task/", "The task "))
+
+
+def _about(conf: Path, name: str) -> str:
+    """Return the sentences above a section: its file's, or where that says nothing, its class's."""
+    group, _, choice = name.partition("/")
+    if choice not in ("", "default"):
+        return _head_comment(conf / f"{name}.yaml")
+    return " ".join(str(inspect.getdoc(SETTINGS[group].section if choice else Experiment)).split())
+
+
+def keys_of_choice(name: str) -> list[Key]:
+    """Return the settings of a group under one choice, or for "config" those outside the groups."""
+    group, _, choice = name.partition("/")
+    values = _composed(name)
+    others = _composed(BESIDE[name]) if name in BESIDE else {}
+    keys = []
+    for key, field in SETTINGS.items():
+        is_here = is_below(key, [group]) if choice else not is_below(key, GROUPS)
+        is_leaf = key == "syncer" or not (field.section or key in ("task", "logger"))
+        if is_here and is_leaf and not field.mark(Derived) and _has(values, key):
+            is_same = _has(others, key) and value_at(others, key) == value_at(values, key)
+            keys += [] if is_same else [_key(key, field, value_at(values, key))]
+    return keys
+
+
+@cache
+def _composed(name: str) -> Any:
+    config = compose([name.replace("/", "=")] if "/" in name else [])
+    return OmegaConf.to_container(config)
+
+
+def _has(values: Any, key: str) -> bool:
+    parent, _, name = key.rpartition(".")
+    return name in ((value_at(values, parent) if parent else values) or ())
+
+
+def _key(name: str, field: Field, value: Any) -> Key:
+    if isinstance(value, str):
+        written = re.sub(r"\$\{oc\.decode:'(\d+)'\}", r"\1", value) or '""'
+    else:
+        written = yaml.safe_dump([value], default_flow_style=True, width=1000).strip()[1:-1]
+    return Key(name, written, field.help)
+
+
+def _unlisted() -> list[Key]:
+    """Return the settings of a link and of a study, which a run has only if they are given."""
+    fields = {f"network.links.PAIR.{name}": fields_of(Link)[name] for name in LINK_SETTINGS}
+    fields |= {f"study.{name}": field for name, field in fields_of(StudyPlan).items()}
+    return [
+        _key(name, field, "???" if field.is_required else field.default)
+        for name, field in fields.items()
+    ]
 
 
 def _reworded(key: Key) -> Key:
@@ -154,19 +220,6 @@ def _reworded(key: Key) -> Key:
 def written_meanings() -> dict[str, str]:
     """Return the descriptions of keys that have no line in conf/ to stand beside."""
     return yaml.safe_load(MEANINGS.read_text())
-
-
-def _explained(conf: Path, name: str, prefix: str) -> list[Key]:
-    """The keys of a file, by the names with which they are set."""
-    inherited = _explained(conf, BASES[name], prefix) if name in BASES else []
-    keys = {key.name: key for key in inherited}
-    for key in keys_of(conf / f"{name}.yaml"):
-        dotted = prefix + key.name
-        meaning = key.meaning
-        if dotted in keys:
-            meaning = f"{keys[dotted].meaning} {meaning}".strip()
-        keys[dotted] = Key(dotted, key.default, meaning)
-    return list(keys.values())
 
 
 def _unset(keys: dict[str, list[Key]]) -> list[Key]:
@@ -251,8 +304,7 @@ def _leaves(node: yaml.MappingNode, lines: list[str], prefix: str) -> Iterator[K
         if isinstance(value, yaml.MappingNode) and value.value and not value.flow_style:
             yield from _leaves(value, lines, f"{name}.")
             continue
-        default = re.sub(r"\$\{oc\.decode:'(\d+)'\}", r"\1", _default(value, lines))
-        yield Key(name, default, _comment(key.start_mark, value.end_mark, lines))
+        yield Key(name, _default(value, lines), _comment(key.start_mark, value.end_mark, lines))
 
 
 def _default(node: yaml.Node, lines: list[str]) -> str:

@@ -31,6 +31,7 @@ class ProxyThread:
         self.store = parse_address(ports.address).port
         profile = WanProfile.from_config(
             {"name": "test", "regions": ["a", "b"], "syncer_region": "b", "outages": ()}
+            | {"connections": None}
             | {"links": {"a-b": link}, "learner_regions": ["a"]}
         )
         both = (self.store, self.store + 1)

@@ -7,7 +7,6 @@ links:
   us_east-eu_west: {rtt_ms: 66, mbit_s: 1050}       # one stream: 1056-1063
   us_east-eu_central: {rtt_ms: 89, mbit_s: 750}     # 754-760
   eu_west-eu_central: {rtt_ms: 23.6, mbit_s: 2850}  # 2849-2874
-bandwidth_scale: 1.0  # times all bandwidths; below 1 a tiny model feels a big one's transfers
 outages: []  # [{region: eu_west, start_s: 20, seconds: 10}, ...], or pair: a-b
 assumed: [jitter_ms, loss]  # figures that the source does not give
 source: "doitintl/intercloud-throughput, results_202202 (ping, iperf, Feb 2022)"  # of the figures

@@ -61,8 +61,8 @@ Auto = Literal["auto"]
 NameOrClass = str | dict[str, Any]  # a built-in choice, or {_target_: ...}
 Count = Annotated[int, Meta(ge=1, le=MOST_COUNT)]
 Several = Annotated[int, Meta(ge=1, le=10_000)]  # learners or fragments
-Wait = Annotated[float, Meta(gt=0, le=1e300)]  # seconds; the upper bound refuses infinity
-WaitOr0 = Annotated[float, Meta(ge=0, le=1e300)]
+Wait = Annotated[float, Meta(gt=0, le=1e300, title="seconds")]  # the upper bound refuses infinity
+WaitOr0 = Annotated[float, Meta(ge=0, le=1e300, title="seconds")]
 GpuMemory = Annotated[float, Meta(ge=GPU_MEMORY_GB[0], le=GPU_MEMORY_GB[1])]
 
 OF_LEARNERS = Fixed("Learners that go on with the run keep to it.")
@@ -244,8 +244,9 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     heartbeat: Wait = 2.0
     """A learner's background thread reports to the syncer at least this often."""
-    silence: Annotated[float, Meta(ge=1, le=1e300)] = 2.0  # a sign of life comes twice a second
-    """A learner reconnects if it has heard nothing from the syncer for this long."""
+    silence: Annotated[float, Meta(ge=1, le=1e300, title="seconds")] = 2.0
+    """A learner reconnects if it has heard nothing from the syncer for this long. It hears a
+    sign of life twice a second."""
     lease: Wait = 10.0
     """The syncer counts a learner as lost after this long without a report."""
     connect: Wait = 60.0
@@ -353,7 +354,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     `algorithm.clock=run`, the learning-rate schedule then follows the tokens too. With `null`, the
     run ends at `max_steps`."""
     seed: int = 0
-    """The run's seed, from which each learner derives random streams of its own."""
+    """The seed that learners get with their data slot."""
     checkpoint_every_s: Annotated[Wait | Auto, Spelled("checkpoint.every_s"), OF_THE_RUN] = "auto"
     """The seconds between two checkpoints of the syncer, and of a task's learners. `auto` is 30 for
     a tiny model, and grows with the model."""

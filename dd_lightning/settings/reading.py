@@ -29,7 +29,6 @@ NOUNS = {
     tuple: "a list",
 }
 BOUNDS = {"ge": ">=", "gt": ">", "le": "<=", "lt": "<"}
-FAR = 1e6  # a higher bound is named only to somebody who has passed it
 
 
 def read_struct(kind: type[T], values: Any, prefix: str = "") -> T:
@@ -105,15 +104,16 @@ def in_words(kind: Any, value: Any = None) -> str:
     if origin is not Annotated:
         return NOUNS.get(origin or kind, "a mapping")
     inner, meta = get_args(kind)
-    size = abs(value) if isinstance(value, int | float) else 0
+    # An upper bound above 1 is named only to somebody who has passed it.
+    reached = max(1, value) if isinstance(value, int | float) else 1
     bounds = [
         f"{sign} {bound:,}" if isinstance(bound, int) else f"{sign} {bound:g}"
         for name, sign in BOUNDS.items()
-        if (bound := getattr(meta, name)) is not None and bound <= max(FAR, size)
+        if (bound := getattr(meta, name)) is not None and (sign[0] == ">" or bound <= reached)
     ]
     if inner is str and meta.min_length:
         bounds.append("that is not empty")
-    return f"{in_words(inner)} {' and '.join(bounds)}".strip()
+    return f"{meta.title or in_words(inner)} {' and '.join(bounds)}".strip()
 
 
 def _read_setting(name: str, kind: Any, value: Any) -> Any:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import json
+import textwrap
 from pathlib import Path
 from typing import NoReturn
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.settings.fields import defaults_of
 
 
 class _Parser(argparse.ArgumentParser):
@@ -23,6 +27,17 @@ def _path(text: str) -> Path:
         raise argparse.ArgumentTypeError(error) from None
 
 
+def _about_settings() -> str:
+    defaults = [
+        f"{name}={json.dumps(value)}".replace('"', "")
+        for name, value in defaults_of(SyncerConfig).items()
+    ]
+    return textwrap.fill(
+        "The settings are algorithm.*, timeouts.* and these, with their defaults: "
+        f"{' '.join(defaults)}. docs/configuration.md explains them."
+    )
+
+
 def make_parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="dd-lightning syncer",
@@ -31,6 +46,7 @@ def make_parser() -> argparse.ArgumentParser:
         "exits with it. Once it is ready, it prints its address as a line of JSON.\n\nExample:\n"
         "  dd-lightning syncer --run-dir runs/a --listen tcp://0.0.0.0:29400 --auto-resume \\\n"
         "      --key keys/syncer.key --allow keys/allowed.yaml learners=2",
+        epilog=_about_settings(),
     )
     add = parser.add_argument
     add(

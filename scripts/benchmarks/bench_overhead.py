@@ -371,6 +371,7 @@ def network(fragment_bytes: float, step_s: float, steps: float = TRANSFER_STEPS)
     link = {"rtt_ms": RTT_MS, "mbit_s": mbit_s, "tcp": "none", "slow_start": False}
     return {
         "name": "bench",
+        "connections": 1,
         "regions": ["learner", "syncer"],
         "syncer_region": "syncer",
         "learner_regions": ["learner"],

@@ -20,9 +20,9 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Self
 
-from hydra import compose, initialize_config_dir
 from omegaconf import OmegaConf
 
+from dd_lightning.experiment.settings.composing import compose
 from dd_lightning.experiment.settings.network import LINK_SETTINGS, WanProfile
 from dd_lightning.lab.network.link import LinkModel
 from dd_lightning.transport.addresses import free_pair
@@ -170,10 +170,10 @@ def expected_request_s(
 
 
 def load(name: str, overrides: list[str]) -> dict[str, Any]:
-    """The resolved `conf/network/<name>.yaml`."""
-    folder = Path(__file__).resolve().parents[2] / "conf" / "network"
-    with initialize_config_dir(str(folder), version_base=None):
-        config = OmegaConf.to_container(compose(name, overrides), resolve=True)
+    """The network of this name, with the one connection that this script measures."""
+    words = [f"network={name}", "network.connections=null"]
+    network = compose([*words, *(f"network.{word}" for word in overrides)]).network
+    config = OmegaConf.to_container(network, resolve=True)
     assert isinstance(config, dict)
     return config
 

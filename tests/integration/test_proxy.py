@@ -31,6 +31,7 @@ def profile(outages: tuple[dict[str, Any], ...] = (), **link: Any) -> WanProfile
         del values["mbit_s"]
     return WanProfile.from_config(
         {"name": "test", "regions": ["a", "c", "b"], "syncer_region": "b", "outages": outages}
+        | {"connections": None}
         | {"links": {"a-b": values, "c-b": values}, "learner_regions": ["a", "c"]}
     )
 

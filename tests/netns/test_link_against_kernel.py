@@ -46,6 +46,7 @@ def profile(outages: tuple[dict[str, Any], ...] = (), **link: Any) -> WanProfile
     values = {"rtt_ms": 1e3 * RTT_S, "mbit_s": MBIT_S, **link}
     return WanProfile.from_config(
         {"name": "test", "regions": ["a", "b"], "syncer_region": "b", "learner_regions": ["a"]}
+        | {"connections": None}
         | {"links": {"a-b": values}, "outages": outages}
     )
 

@@ -36,7 +36,9 @@ def links(draw: st.DrawFn, disturbed: bool = True, **fixed: Any) -> Link:
 
 def model(link: Link, other: Link | None = None, outages: tuple[Outage, ...] = (), seed: int = 0):
     matrix = {("a", "s"): link, ("b", "s"): other or link}
-    wan = WanProfile("test", ("a", "b", "s"), matrix, "s", ("a", "b"), outages=outages)
+    wan = WanProfile(
+        "test", ("a", "b", "s"), "s", ("a", "b"), matrix, connections=None, outages=outages
+    )
     return LinkModel(wan, seed)
 
 

@@ -46,7 +46,9 @@ def links(draw: st.DrawFn, disturbed: bool = True, **fixed: Any) -> Link:
 def fabric(link: Link, other: Link | None = None, outages: tuple[Outage, ...] = ()) -> Links:
     """Learners 0 and 2 in region a, learner 1 in c."""
     matrix = {("a", "s"): link, ("c", "s"): other or link}
-    wan = WanProfile("test", ("a", "c", "s"), matrix, "s", ("a", "c", "a"), outages=outages)
+    wan = WanProfile(
+        "test", ("a", "c", "s"), "s", ("a", "c", "a"), matrix, connections=None, outages=outages
+    )
     return Links(wan)
 
 
@@ -174,7 +176,7 @@ def test_longer_ways_more_bytes_and_slower_links_take_longer(link, size, factor)
 @some
 @given(plans)
 def test_a_network_of_nothing_adds_nothing(plan) -> None:
-    none = WanProfile("none", ("local",), {}, "local", ("local",))
+    none = WanProfile("none", ("local",), "local", ("local",))
     for world, late_s in ((Links(none), 0.0), (fabric(PERFECT), 1e-6)):
         for *_, sent, came in played(world, plan).end():
             assert sent <= came <= sent + late_s

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-import yaml
 from hydra import compose, initialize_config_module
 from lightning.pytorch.strategies import FSDPStrategy
 from omegaconf import OmegaConf
@@ -16,7 +15,7 @@ from dd_lightning.experiment.settings.site_settings import with_sites
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.learner import inner_of
 from dd_lightning.experiment.training.task import build_module, check_task
-from dd_lightning.protocol.config import AlgorithmConfig, SyncerConfig, Timeouts
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.defaults.presets import PRESETS
 from dd_lightning.tasks.text.gpt import Block
 
@@ -88,15 +87,8 @@ def test_algorithm_files_are_the_presets_key_by_key(name):
     assert written == msgspec.to_builtins(preset)
 
 
-def test_every_preset_and_every_setting_of_the_algorithm_has_its_place():
+def test_every_preset_is_a_choice():
     assert choices("algorithm") == sorted([*PRESETS, *SIMULATED])
-    written = yaml.safe_load((CONF / "algorithm" / "paper.yaml").read_text())
-    assert written.keys() == set(AlgorithmConfig.__struct_fields__)
-
-
-def test_timeouts_file_is_the_code_s_defaults():
-    written = yaml.safe_load((CONF / "timeouts" / "default.yaml").read_text())
-    assert written == msgspec.to_builtins(Timeouts())
 
 
 def test_experiments_say_how_to_run_them():

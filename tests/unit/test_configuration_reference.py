@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from configuration_reference import DETAILED, configuration_reference, keys_of, written_meanings
+from configuration_reference import configuration_reference, keys_of, written_meanings
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
@@ -19,15 +19,6 @@ def test_the_page_is_what_the_script_writes():
     written = (ROOT / "docs" / "configuration.md").read_text()
     told = "docs/configuration.md is old: run python scripts/configuration_reference.py"
     assert written == configuration_reference(ROOT / "conf"), told
-
-
-@pytest.mark.parametrize("name", sorted(set(DETAILED) - {"trainer/default"}))
-def test_every_key_of_ours_is_explained(name):
-    keys = keys_of(ROOT / "conf" / f"{name}.yaml")
-    assert keys
-    inherited = ("preset", "links.")  # links are pairs of the profile's own regions
-    bare = [key.name for key in keys if not key.meaning and not key.name.startswith(inherited)]
-    assert not bare
 
 
 def test_no_description_outlives_its_key():

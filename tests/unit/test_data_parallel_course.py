@@ -25,6 +25,7 @@ def network(regions="ab", learner_regions=None, pairs=None, **link):
     return WanProfile.from_config(
         {
             "name": "test",
+            "connections": None,
             "regions": list(regions),
             "syncer_region": regions[0],
             "learner_regions": learner_regions,

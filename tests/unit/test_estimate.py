@@ -31,6 +31,7 @@ def network(**link) -> WanProfile:
     return WanProfile.from_config(
         {
             "name": "test",
+            "connections": None,
             "regions": ["here", "there"],
             "syncer_region": "here",
             "learner_regions": ["there"],

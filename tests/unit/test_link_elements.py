@@ -139,7 +139,12 @@ def test_7_up_and_down_pairs_and_a_regions_own_links_have_their_own_rates() -> N
     link = profile().links["a", "b"]
     other = replace(link, rtt_ms=200.0)
     wan = WanProfile(
-        "test", ("a", "c", "b"), {("a", "b"): link, ("b", "c"): other}, "b", ("a", "c", "b")
+        "test",
+        ("a", "c", "b"),
+        "b",
+        ("a", "c", "b"),
+        {("a", "b"): link, ("b", "c"): other},
+        connections=None,
     )
     taken = times(Links(wan), (0, 1), (1, 1), (2, 1))
     expected = [link.rtt_ms, other.rtt_ms, SAME_REGION.rtt_ms]

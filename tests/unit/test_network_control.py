@@ -11,7 +11,7 @@ from dd_lightning.lab.network.link import UNSHAPED, LinkModel, PathFaults, unsha
 
 pytestmark = pytest.mark.unit
 LINK = Link(rtt_ms=100, up_mbit_s=80, down_mbit_s=160, tcp="none", slow_start=False)
-NONE = WanProfile("none", ("local",), {}, "local", ("local",))
+NONE = WanProfile("none", ("local",), "local", ("local",))
 START = 1000.0
 
 
@@ -21,7 +21,7 @@ def faults():
 
 
 def path(faults, direction="up"):
-    profile = WanProfile("test", ("a", "b"), {("a", "b"): LINK}, "b", ("a",))
+    profile = WanProfile("test", ("a", "b"), "b", ("a",), {("a", "b"): LINK}, connections=None)
     model = LinkModel(profile, seed=1, start=START)
     return model.path("a", direction, faults)
 

@@ -27,6 +27,7 @@ def profile(outages: tuple[dict[str, Any], ...] = (), **link: Any) -> WanProfile
     values = {"rtt_ms": 80, "mbit_s": 100, **link}
     return WanProfile.from_config(
         {"name": "test", "regions": ["a", "c", "b"], "syncer_region": "b", "outages": outages}
+        | {"connections": None}
         | {"links": {"a-b": values, "c-b": values}, "learner_regions": ["a", "c"]}
     )
 

@@ -29,6 +29,7 @@ def config(**changes: Any) -> dict[str, Any]:
         "name": "test",
         "regions": ["a", "b"],
         "syncer_region": "b",
+        "connections": None,
         "links": {"a-b": {"rtt_ms": 80, "up_mbit_s": 20, "down_mbit_s": 300}},
     }
     return {**base, **changes}
@@ -167,7 +168,7 @@ def test_wrong_settings_are_refused(changes: dict[str, Any], message: str) -> No
 
 def test_a_scale_without_links_is_a_warning() -> None:
     with pytest.warns(UserWarning, match=r"bandwidth_scale=0\.1 has no effect"):
-        assert not shipped("none", "bandwidth_scale=0.1").needs_proxy
+        assert not shipped("none", "+bandwidth_scale=0.1").needs_proxy
 
 
 def test_reversed_twice_is_the_same() -> None:

@@ -39,7 +39,7 @@ def test_a_file_may_name_a_preset_as_the_command_line_does(tmp_path) -> None:
         ("algorithm: [short_run]", "algorithm is .*; allowed: a mapping"),
         ("algorithm: {preset: [paper]}", "algorithm.preset is"),
         ("timeouts: 5", "timeouts is 5; allowed: a mapping"),
-        ("timeouts: {round: .nan}", "timeouts.round is nan; allowed: seconds above 0"),
+        ("timeouts: {round: .nan}", "timeouts.round is nan; allowed: seconds > 0"),
         ("1: 2", "1 is not a setting"),
     ],
 )

@@ -16,7 +16,7 @@ from tests.virtual_links import PROGRESS, SILENCE_S, Links, arrivals, profile
 
 pytestmark = pytest.mark.unit
 RTT_S = 0.08
-NONE = WanProfile("none", ("local",), {}, "local", ("local",))
+NONE = WanProfile("none", ("local",), "local", ("local",))
 WHO = ("0", "1")
 
 

@@ -9,9 +9,10 @@ from typing import Any
 import lightning.pytorch as pl
 from torch.nn.parameter import is_lazy
 
+from dd_lightning.experiment.settings.task import TrainerArguments
 from dd_lightning.learner.loops.trainer_schedules import EpochPlan
 
-DEFAULT_STEPS = 1000  # as in conf/trainer/default.yaml
+DEFAULT_STEPS = TrainerArguments().max_steps
 AVERAGING = {"WeightAveraging", "StochasticWeightAveraging"}  # older Lightnings lack the first
 
 

@@ -18,10 +18,11 @@ from lightning.pytorch.loggers.logger import DummyLogger, Logger
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.task import TrainerArguments
 from dd_lightning.experiment.training.early import OWN_TASKS
 
 log = logging.getLogger(__name__)
-DEFAULT_CLIPPING = 1.0  # as in conf/trainer/default.yaml
+DEFAULT_CLIPPING = TrainerArguments().gradient_clip_val
 
 
 def task_trainer(

@@ -1,21 +1,23 @@
-"""The table of who may change a setting."""
+"""Who may change a setting."""
 
 import pytest
 
-from dd_lightning.experiment.settings.permissions import PERMISSIONS, permissions_of
+from dd_lightning.experiment.settings.permissions import SETTINGS, permissions_of
 from dd_lightning.experiment.settings.site_settings import Site
 from dd_lightning.experiment.settings.syncer_settings import ALIASES
-from dd_lightning.settings.fields import May
+from dd_lightning.settings.fields import Keys, May
 
 pytestmark = pytest.mark.unit
 
 
-def test_no_row_is_hidden_by_an_earlier_one():
-    assert {key: permissions_of(key.replace("*", "x")) for key in PERMISSIONS} == PERMISSIONS
+def test_no_pattern_is_hidden_by_an_earlier_one():
+    for key, field in SETTINGS.items():
+        for pattern, allowed in getattr(field.mark(Keys), "patterns", {}).items():
+            assert permissions_of(f"{key}.{pattern.replace('*', 'x')}") == allowed
 
 
-def test_every_key_of_a_site_and_every_alias_of_the_syncer_has_a_row():
-    assert {*Site.__struct_fields__, *ALIASES.values()} <= PERMISSIONS.keys()
+def test_every_key_of_a_site_and_every_alias_of_the_syncer_may_change():
+    assert all(map(permissions_of, {*Site.__struct_fields__, *ALIASES.values()}))
 
 
 @pytest.mark.parametrize(

@@ -25,16 +25,16 @@ def test_whole_floats_are_integers():
     [
         ({"budget_tokens": 1.5}, "budget_tokens is 1.5; allowed: an integer"),
         ({"budget_tokens": 1e300}, "budget_tokens is 1e.300; allowed: an integer"),
-        ({"budget_tokens": 10**30}, "budget_tokens is 10+; allowed: at most"),
+        ({"budget_tokens": 10**30}, "budget_tokens is 10+; allowed: .*<="),
         ({"max_steps": math.inf}, "max_steps is inf; allowed: an integer"),
         ({"max_steps": math.nan}, "max_steps is nan; allowed: an integer"),
         ({"checkpoint_every_s": math.nan}, "checkpoint_every_s is nan"),
         ({"algorithm": {"grace_cap": math.nan}}, "algorithm.grace_cap is nan"),
         ({"algorithm": {"max_norm_ratio": math.nan}}, "algorithm.max_norm_ratio is nan"),
-        ({"learners": 1e9}, "learners is 1000000000; allowed: at most 10,000"),
-        ({"merge_threads": 1e9}, "merge_threads is 1000000000; allowed: at most"),
-        ({"algorithm": {"fragments": 1e9}}, "fragments is 1000000000; allowed: at most 10,000"),
-        ({"algorithm": {"max_learners": 1e9}}, "max_learners is 1000000000; allowed: at most"),
+        ({"learners": 1e9}, "learners is 1000000000; allowed: .*<= 10,000"),
+        ({"merge_threads": 1e9}, "merge_threads is 1000000000; allowed: .*<="),
+        ({"algorithm": {"fragments": 1e9}}, "fragments is 1000000000; allowed: .*<= 10,000"),
+        ({"algorithm": {"max_learners": 1e9}}, "max_learners is 1000000000; allowed: .*<="),
     ],
 )
 def test_what_is_no_number_or_absurd_is_refused(given, message):

@@ -124,10 +124,13 @@ def test_a_file_may_have_the_group_or_the_aliases():
 def test_a_refusal_says_what_to_type():
     values = resolved()
     for group, said in [
-        *(({name: 1}, re.escape(fix)) for name, fix in REFUSED.items()),
+        *(
+            ({name: 1}, re.escape(f"cannot be set here. {fix}".strip()))
+            for name, fix in REFUSED.items()
+        ),
         ({"max_steps": 5}, r"as trainer\.max_steps"),
         ({"advertisse": "a"}, r"Did you mean syncer\.advertise"),
-        ({"reserved_cores": -1}, r"^syncer\.reserved_cores is -1; allowed: 0 or more"),
+        ({"reserved_cores": -1}, r"^syncer\.reserved_cores is -1; allowed: an integer >= 0"),
         ({"checkpoint_history": "all"}, r"^checkpoint\.history is 'all'; allowed: an integer"),
     ]:
         with pytest.raises(SettingError, match=said):
