@@ -8,11 +8,11 @@ from pathlib import Path
 from statistics import fmean, pstdev
 
 import pytest
-import yaml
 
 import dd_lightning.conf as conf
 from dd_lightning.experiment.settings import chaos as module
 from dd_lightning.experiment.settings.chaos import FaultPlan, RunShape
+from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit
 SMOKE = RunShape(
@@ -169,8 +169,7 @@ def test_the_default_mean_gives_three_faults_in_the_time_they_may_fire():
 @pytest.mark.parametrize("file", sorted((Path(conf.__file__).parent / "chaos").glob("*.yaml")))
 def test_every_shipped_file_is_a_plan_that_fits_the_smoke_run(file, monkeypatch):
     monkeypatch.setattr(module, "may_mount", lambda: True)
-    values = yaml.safe_load(file.read_text())
-    values = values.get("chaos", values) | {"min_left_s": 25}
+    values = resolved(f"chaos={file.stem}")["chaos"] | {"min_left_s": 25}
     plan = FaultPlan.load(values, SMOKE)
     assert plan.name == file.stem
     assert bool(plan.kinds) == (file.stem not in ("none", "plan"))
