@@ -93,6 +93,7 @@ class Life:
     order: msg.TakeCut | None = None
     recorded: msg.CutRecorded | None = None
     takeover: bool = False
+    is_refit: bool = False
     may_fail: bool = False  # another process has its id, or may take it
     failed: str = ""
     toy: Toy | None = None
@@ -121,7 +122,7 @@ class Life:
         join = msg.Join(
             learner=self.name, incarnation=self.incarnation, number=0, tensors=tensors,
             dtype="float64", step=self.step0, host="h", pid=1, takeover=self.takeover,
-            release=__version__,
+            release=__version__, is_refit=self.is_refit,
         )  # fmt: skip
         if self.part is not None:
             join = self.fleet.cuts.join_of(self, join)

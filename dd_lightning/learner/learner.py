@@ -53,6 +53,7 @@ from dd_lightning.learner.options import Options
 from dd_lightning.learner.process import interrupts
 from dd_lightning.learner.process.stopping import (
     LEFT_CODE,
+    SPAWNED,
     Terminated,
     at_end_of_script,
     goodbye_after,
@@ -467,6 +468,7 @@ class Learner(Pacing):
             optimizers=self.optimizers,
             bound=self.bound,
             start_step=self.start_step,
+            is_refit=options.identity in FINISHED or SPAWNED.have_trained,
         )
         try:
             with quiet_on_sigterm():

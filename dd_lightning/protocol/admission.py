@@ -311,8 +311,9 @@ class Admission:
         run.exits.lost_at.pop(learner, None)
         run.arrivals.ever_joined = True
         had_rested, run.exits.rests_since_s = run.exits.rests_since_s is not None, None
+        member.is_after_end = self._repeats_finished_training(message, previous)
         is_too_late = self.progress.ends(member) and learner not in run.exits.finished
-        if had_rested and not is_too_late:
+        if had_rested and not (is_too_late or member.is_after_end):
             run.exits.is_plan_done = False
             run.exits.begins_anew, run.exits.finished = run.exits.finished, set()
             if learner in run.exits.begins_anew:
@@ -377,6 +378,22 @@ class Admission:
         for plugin in run.plugins:
             plugin.joined(member, now)
         return member
+
+    def _repeats_finished_training(self, join: Join, previous: Member | None) -> bool:
+        """Return whether this is a restart of a script whose training the model already has.
+
+        A second `fit` is none, nor is a script that goes on beyond where the first one ended.
+        """
+        exits = self.run.exits
+        if previous is None or join.is_refit:
+            return False
+        if not (exits.is_plan_done and join.learner in exits.finished):
+            return False
+        if previous.is_after_end:  # its steps say nothing
+            return join.max_steps == previous.join.max_steps
+        if join.max_steps is None:
+            return previous.join.max_steps is None and join.step < previous.step
+        return join.max_steps <= (previous.join.max_steps or 0)
 
     def _with_saved_weights(self, join: Join) -> Join:
         """Treat a new process like a learner that has lived on, if the model lacks the training in

@@ -40,6 +40,7 @@ from dd_lightning.protocol.saving.checkpoints import Checkpoints
 from dd_lightning.protocol.schedule import Schedule
 from dd_lightning.protocol.sites.planned import WAITING, PlannedLearners
 
+ALREADY_FINISHED = "this learner has already finished its training in this run"
 USUAL_TURNS = 4  # a learner may lose the work of so many of its turns at a run's end
 
 
@@ -138,7 +139,9 @@ class RunEnding:
         member.finals = {fragment: Final() for fragment in range(len(self.run.versions))}
         survivors = self.run.survivors
         is_needed = survivors.stands_by(member) or survivors.carries_any(member)
-        if self.last.was_missed_by(member) and not is_needed:
+        if member.is_after_end:
+            self._leave_out(member)
+        elif self.last.was_missed_by(member) and not is_needed:
             self._leave_out(member)
             if any(map(member.account.pending, member.finals)):
                 self.run.warn_once(
@@ -435,6 +438,7 @@ class RunEnding:
         """The last learner still training gets `timeouts.finish`; a met budget ends everyone."""
         run = self.run
         busy = [m for m in run.live if m.state != FINISHING]
+        self.tell([m for m in busy if m.is_after_end], ALREADY_FINISHED)
         alone = len(busy) == 1 and run.exits.is_plan_done and not run.expects_rejoin(now)
         if not alone or not self._may_be_cut_off(busy[0]):
             self.alone_s = None
@@ -538,6 +542,7 @@ class RunEnding:
             reason += f"; {never_came}"
         if status == "finished" and (shortfall := self.planned.say_shortfall()):
             reason += f"; {shortfall}"
+            status = "failed" if self.planned.lacks_most_training else status
         run.actions.append(Done(status, reason))
 
     def _close_accounts(self) -> None:
@@ -556,7 +561,7 @@ class RunEnding:
             return self._nobody_came_back(now)
         if run.live or self.planned.are_awaited(now) or run.recovery_wait.awaited:
             return None
-        if run.expects_rejoin(now) or self._awaits_known(now):
+        if run.expects_rejoin(now) or self._awaits_known(now) or self.planned.may_hold_work(now):
             return None
         if now < run.exits.revoked_s + run.config.timeouts.resume and not run.exits.is_plan_done:
             return None  # an operator may be replacing the key of the last learner
@@ -677,7 +682,7 @@ class RunEnding:
         times += [self.schedule.first_joins_by(), run.exits.revoked_s + timeouts.resume]
         if run.history.restored_training is not None:
             times.append(self.schedule.reanchor_by(now))
-        times.append(self.planned.until_s)
+        times += [self.planned.until_s, self.planned.unheard_until_s]
         if self.alone_s is not None:
             times.append(self.alone_s + timeouts.finish)
         if self.resumed_s is not None and not run.arrivals.ever_joined:

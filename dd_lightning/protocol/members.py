@@ -170,6 +170,7 @@ class Member:
     places: dict[int, bool] = field(default_factory=dict)  # kept for these; whether for values
     first_round: int = 0  # the first that may have this generation in its roster
     reload: bool = False  # is told to take Θ as it is
+    is_after_end: bool = False  # it was restarted after it had finished, and so trains nothing
     data_position: int = 0  # where its data goes on, told at its join
     counts_at_once: bool = False  # as training from its join on: it goes on where it was
     start_step: int = 0  # from which it counts if it has no state of its own

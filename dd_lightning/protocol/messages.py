@@ -224,7 +224,7 @@ class Join(Message):
     takeover: bool = False
     tensors: tuple[TensorInfo, ...] = ()
     dtype: str = "float32"  # of the learner's own parameters
-    frozen: tuple[str, str] = ("", "")  # unused: learners compare their constants by `Extra`
+    is_refit: bool = False  # its script has finished a training before, and was not restarted
     step: Count = 0  # inner steps done, over all incarnations that state was carried through
     start_step: Shift = 0  # its position in its schedule, less `step`
     odometer: Count = 0  # tokens of this incarnation

@@ -12,7 +12,7 @@ from dd_lightning.stored.several_syncers import interleaved
 FORMAT = 4
 # The fields that messages had up to format 3, and which today's refuse.
 FORMER_FIELDS = {
-    "join": ("first_run", "first_has_merged"),
+    "join": ("first_run", "first_has_merged", "frozen"),
     "welcome": ("resumed_from", "reached", "has_merged", "keeps_owed", "as_first"),
 }
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable
+from functools import partial
 
 import pytest
 
@@ -424,7 +425,7 @@ def test_a_syncer_that_stays_serves_a_second_fit_and_ends_when_nobody_comes() ->
     specs = [Spec(steps=60), Spec(steps=60)]
     played = Fleet(specs, algorithm=algorithm, timeouts={"stay": 50.0})
     for learner in "01":
-        played.at(100.0 + int(learner), lambda now, learner=learner: played.start(learner, now))
+        played.at(100.0 + int(learner), partial(played.start, learner, is_refit=True))
     ledgers = finished(played)
     joins = {(row["learner"], row["generation"]): row for row in played.events("join")}
     assert joins["0", 2]["start_step"] == joins["1", 2]["start_step"] == 0
@@ -554,6 +555,6 @@ def test_a_finished_learner_hands_in_all_of_a_large_model_if_no_round_comes_soon
 
 def test_a_learner_alone_in_a_second_fit_is_not_told_that_the_others_have_finished() -> None:
     played = Fleet([Spec(steps=100)], algorithm={"fragments": 2}, timeouts={"stay": 50.0})
-    played.at(130.0, lambda now: played.start("0", now))
+    played.at(130.0, partial(played.start, "0", is_refit=True))
     finished(played)
     assert [life.steps for life in played.lives] == [100, 100]

@@ -52,6 +52,7 @@ class Joining:
         optimizers: the optimizers that exist so far.
         bound: what ends the learner's loop, as in `Join`.
         start_step: the steps of a training outside the run that the learner continues.
+        is_refit: whether this script has finished a training before.
     """
 
     module: nn.Module
@@ -64,6 +65,7 @@ class Joining:
     optimizers: Sequence[Any] = ()
     bound: str = ""
     start_step: int = 0
+    is_refit: bool = False
     _files: bytes = b""  # of the model, on rank 0
 
     def open(self) -> Session:
@@ -168,6 +170,7 @@ class Joining:
             release=__version__,
             can_compare=True,
             takeover=self.takeover,
+            is_refit=self.is_refit,
             run_id=str(restored.get("run_id", "")),
             tensors=values.infos,
             dtype=values.main_dtype,

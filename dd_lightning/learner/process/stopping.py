@@ -19,6 +19,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from types import FrameType, TracebackType
 from typing import Any
 
@@ -163,6 +164,16 @@ def at_end_of_script(end: Callable[[BaseException | None], None]) -> None:
     threading._register_atexit(lambda: end(uncaught[-1] if uncaught else None))  # type: ignore[attr-defined]
 
 
+@dataclass(slots=True)
+class EarlierRanks:
+    """What a script tells its spawned ranks, since each training has new processes."""
+
+    have_trained: bool = False
+
+
+SPAWNED = EarlierRanks()
+
+
 def relay_to_spawned_ranks(launcher: Any, in_rank: Callable[..., Any] = operator.call) -> None:
     """Make a launcher of Lightning's that spawns the ranks pass SIGTERM on, and wait for them.
 
@@ -182,16 +193,22 @@ def _launch_relaying(
 
     _swap(signal.SIGTERM, (signal.SIG_DFL, _ignore), _relay)
     _swap(signal.SIGHUP, (signal.SIG_DFL,), _hang_up)
+    rank = functools.partial(_as_rank, SPAWNED.have_trained, in_rank, function)
     try:
-        return type(launcher).launch(
-            launcher, functools.partial(in_rank, function), *args, **kwargs
-        )
+        result = type(launcher).launch(launcher, rank, *args, **kwargs)
+        SPAWNED.have_trained |= "trainer" not in kwargs or kwargs["trainer"].state.fn == "fit"
+        return result
     except ProcessExitedException as error:
         if error.exit_code not in (LEFT_CODE, MOVED_CODE):
             raise
         raise Terminated(error.exit_code) from None
     finally:
         _stop_relaying()
+
+
+def _as_rank(have_trained: bool, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    SPAWNED.have_trained = have_trained
+    return call(*args, **kwargs)
 
 
 def _relay(number: int, frame: FrameType | None) -> None:

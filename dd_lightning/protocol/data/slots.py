@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections.abc import Iterator
 
 from dd_lightning.protocol.messages import Join, SlotGiven
 from dd_lightning.protocol.run_state import RunState
@@ -175,7 +176,8 @@ class DataSlots:
         return {slot for name, slot in self._promised.items() if name != learner}
 
     def _choose(self, join: Join) -> int:
-        """Return the slot that was asked for, that of the learner's number, or the first free."""
+        """Return the slot that was asked for, that of the learner's number or its place in the
+        plan, or else a free one, if possible of no planned site."""
         taken = set(self.run.arrivals.slots.values())
         count = self.run.config.num_data_slots
         promised = self._promised_to_others(join.learner)
@@ -188,7 +190,11 @@ class DataSlots:
             wanted = self._promised.get(join.learner)
         if wanted is None and join.learner.isdecimal():
             wanted = int(join.learner)
-        choices = itertools.count()
+        planned = self.run.config.planned
+        if wanted is None and join.learner in planned:  # a restarted syncer then decides the same
+            wanted = planned.index(join.learner)
+        spare = range(len(planned), count)
+        choices: Iterator[int] = itertools.chain(spare, itertools.count())
         if wanted is not None and 0 <= wanted < count:
             if wanted not in taken:
                 return wanted

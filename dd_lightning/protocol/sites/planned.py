@@ -5,11 +5,15 @@ from __future__ import annotations
 import math
 
 from dd_lightning.errors import some_names
+from dd_lightning.protocol.members import LOST
 from dd_lightning.protocol.run_state import RunState
 from dd_lightning.protocol.sites.attendance import NOTABLE_SHARE
+from dd_lightning.protocol.sites.site_states import NOT_BACK, NOT_JOINED, UNREACHABLE
 
 WAITING = "queue"  # key of the warning
+SILENT = (NOT_JOINED, NOT_BACK, UNREACHABLE, LOST)  # absences of a site that may still train
 FAR_SHORT = 0.5  # of the expected tokens
+FAILED_SHARE = 0.4  # either of two equal learners alone brings more
 
 
 class PlannedLearners:
@@ -51,6 +55,13 @@ class PlannedLearners:
             run.note(text)
         return ""
 
+    @property
+    def lacks_most_training(self) -> bool:
+        """Whether learners were absent for so long that the run must not count as finished."""
+        run = self.run
+        expected = run.tokens_merged + run.tokens.forgone
+        return not run.config.budget_tokens and run.tokens_merged < FAILED_SHARE * expected
+
     def are_awaited(self, now: float, since_s: float | None = None) -> bool:
         """Decide whether a run without learners keeps waiting, and say for whom and how long."""
         run = self.run
@@ -72,6 +83,39 @@ class PlannedLearners:
                 "or Ctrl-C ends it",
             )
         return now < self.until_s
+
+    @property
+    def unheard_until_s(self) -> float:
+        """Until when `may_hold_work` waits."""
+        return self.run.arrivals.first_join_s + self.run.config.timeouts.recovery_s
+
+    def may_hold_work(self, now: float) -> bool:
+        """Decide whether the end waits for planned sites that have not reported since a crash.
+
+        Such a site may have trained on, and hold more than the model does.
+        """
+        run = self.run
+        if not (self._count and run.history.resumed) or run.history.was_stopped:
+            return False
+        unheard = [
+            name
+            for name, absence in run.attendance.absent().items()
+            if name not in run.members and absence.state in SILENT
+        ]
+        unheard += [f"of data slot {slot}" for slot in run.attendance.unnamed_slots()]
+        if not unheard:
+            return False
+        text = f"learner {some_names(unheard, 8)} has not reported since the syncer's crash"
+        if now >= self.unheard_until_s:
+            run.warn_once("unheard", f"{text}, so whatever it has trained is not in the model")
+            return False
+        run.report_problem(
+            WAITING,
+            f"{text}, and may hold training that the model lacks. The run's end waits for it, up "
+            f"to timeouts.recovery = {run.config.timeouts.recovery_s:g} s. If it is gone for good, "
+            "revoke its key with `dd-lightning keys revoke`",
+        )
+        return True
 
     def one_came(self) -> None:
         """End the wait, because a learner has joined."""

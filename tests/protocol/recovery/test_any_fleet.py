@@ -105,6 +105,7 @@ ONCE_FAILED = {
     1800600669: "three crashes interrupt a slow recovery, whose last source has unequal fragments",
     1800800235: "one of three sources finishes in the middle of the recovery",
     1800800906: "a large site returns from its file just after a long merge of a tiny one",
+    1812300014: "a tiny site uses up the schedule while the large one is cut off",
 }
 STILL_FAIL = {
     1800211065: "a crash ends a slow recovery, and new sites stand in for its thin source",

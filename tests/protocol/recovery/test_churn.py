@@ -176,11 +176,12 @@ def test_replaced_machines_are_forgotten_also_across_a_restart():
     assert "1000" not in churn.run().check().syncer.core.state()["generations"]
 
 
-def test_a_run_finishes_although_two_of_its_machines_were_once_lost_together():
-    churn = Churn([GOOD] * 3, steps=60).run(10)
+@pytest.mark.parametrize(("machines", "status"), [(4, "finished"), (3, "failed")])
+def test_a_run_that_has_lost_two_machines_fails_only_without_most_of_its_training(machines, status):
+    churn = Churn([GOOD] * machines, steps=60).run(10)
     for site in (0, 1):
         churn.replace_machine(site, 10_000)
-    assert churn.run(5000).syncer.done.status == "finished"
+    assert churn.run(5000).syncer.done.status == status
 
 
 def test_a_sleeper_that_was_forgotten_is_refused_and_trains_again_as_a_new_machine():
