@@ -113,7 +113,8 @@ class ForkServer:
             "environment": dict(environment),
             "folder": os.getcwd(),
         }
-        (status, their_status), (their_stdin, stdin) = os.pipe(), os.pipe()
+        status, their_status = os.pipe()
+        their_stdin, stdin = os.pipe()
         with tempfile.TemporaryFile() as file:  # of any length, other than a message
             file.write(json.dumps(request).encode())
             file.flush()
@@ -287,7 +288,7 @@ def _exit_code(end: SystemExit) -> int:
 
 def _leave(code: int) -> NoReturn:
     """As Python ends a process, but without taking every imported module apart, for seconds."""
-    threading._shutdown()  # type: ignore[attr-defined] (multiprocessing ends its forks so, too)
+    threading._shutdown()  # type: ignore[attr-defined]  # as in the forks of multiprocessing
     atexit._run_exitfuncs()
     sys.stdout.flush()
     sys.stderr.flush()

@@ -21,6 +21,13 @@ DISK_FULL = re.compile("No space left on device|Disk quota exceeded")
 SILENCE_S = 30.0
 
 
+def end_of(log: Path, start: int = 0) -> str:
+    """Return the last `TAIL_BYTES` of a log, but nothing before the byte offset `start`."""
+    with open(log, "rb") as file:
+        file.seek(max(start, file.seek(0, os.SEEK_END) - TAIL_BYTES))
+        return file.read().decode(errors="replace")
+
+
 def failure_reason(log: Path, start: int = 0) -> str:
     """Return the exception of the log's last traceback, else its last line, or "" without a log.
 
@@ -29,9 +36,7 @@ def failure_reason(log: Path, start: int = 0) -> str:
     """
     if not log.is_file():
         return ""
-    with open(log, "rb") as file:
-        file.seek(max(start, file.seek(0, os.SEEK_END) - TAIL_BYTES))
-        text = file.read().decode(errors="replace")
+    text = end_of(log, start)
     exception = ""
     last = ""
     in_traceback = False

@@ -6,11 +6,11 @@ It runs out only while the watched processes read and write next to nothing.
 from __future__ import annotations
 
 import contextlib
-import mmap
 import os
 import time
 from collections.abc import Callable
-from pathlib import Path
+
+import psutil
 
 AT_START_BYTES = 1 << 18  # more than a process that hangs before it serves writes to its log
 AT_END_BYTES = 1 << 25  # more than one that only serves writes to its status and its tape
@@ -25,35 +25,27 @@ def bytes_moved(pid: int) -> tuple[int, int]:
     Both are 0 where the kernel does not tell, so that a `Patience` is a plain timeout there.
     """
     try:
-        counts = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
-        resident = int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * mmap.PAGESIZE
-        return int(counts["rchar"]) + int(counts["read_bytes"]) + resident, int(counts["wchar"])
-    except (OSError, LookupError, ValueError):
+        process = psutil.Process(pid)
+        io = process.io_counters()
+        return io.read_chars + io.read_bytes + process.memory_info().rss, io.write_chars
+    except (psutil.Error, AttributeError, ValueError):  # it has ended, or this is not Linux
         return 0, 0
 
 
 def family(leader: int) -> set[int]:
     """Return the living processes of a session, and those that they have started in others."""
-    found = set()
-    for pid in (int(entry.name) for entry in Path("/proc").glob("[0-9]*")):
-        with contextlib.suppress(OSError):
-            if os.getsid(pid) == leader:
-                found.add(pid)
-    waiting = list(found)
-    while waiting:  # torchrun gives each rank a session
-        with contextlib.suppress(OSError):
-            for listed in Path(f"/proc/{waiting.pop()}/task").glob("*/children"):
-                children = set(map(int, listed.read_text().split())) - found
-                found |= children
-                waiting += children
-    return {pid for pid in found if _has_memory(pid)}
+    found: set[psutil.Process] = set()
+    for pid in psutil.pids():
+        with contextlib.suppress(OSError, psutil.Error):  # it has just ended
+            if os.getsid(pid) == leader and (member := psutil.Process(pid)) not in found:
+                found |= {member, *member.children(recursive=True)}  # torchrun makes sessions
+    return {process.pid for process in found if _is_alive(process)}
 
 
-def _has_memory(pid: int) -> bool:
-    """Return False for a process that has ended, also if nobody has reaped it yet."""
+def _is_alive(process: psutil.Process) -> bool:
     try:
-        return not Path(f"/proc/{pid}/statm").read_text().startswith("0 ")
-    except OSError:
+        return process.status() != psutil.STATUS_ZOMBIE
+    except psutil.Error:
         return False
 
 

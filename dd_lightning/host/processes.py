@@ -1,4 +1,4 @@
-"""Child processes that leave nothing behind, and the signals that end a launcher as a flag.
+"""What a supervisor knows of a process, and child processes that leave nothing behind.
 
 Each child has a session of its own, so Ctrl-C reaches only the launcher, which then ends the
 children in order. If the launcher itself is killed, the kernel sends each child SIGTERM (Linux).
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from dd_lightning.host.forks import Fork, ForkServer, end_with_parent
-from dd_lightning.host.logs import failure_reason
+from dd_lightning.host.logs import end_of, failure_reason
 from dd_lightning.host.patience import bytes_moved, family
 
 LOG_TAIL_LINES = 15
@@ -55,8 +55,7 @@ HANDED_ON = (
 
 
 def scrubbed_environment(threads: int, extra: Mapping[str, str] | None = None) -> dict[str, str]:
-    """The launcher's environment for a child: without what is another job's, with limits on
-    threads."""
+    """Return this process's environment for a child, without the variables of an outer job."""
     environment = {
         key: value
         for key, value in os.environ.items()
@@ -71,22 +70,111 @@ def scrubbed_environment(threads: int, extra: Mapping[str, str] | None = None) -
 
 
 def leave_at_once(code: int) -> NoReturn:
-    """End this process, which has written all; with torch loaded, Python's own way out would take
-    seconds."""
+    """End this process now. With torch loaded, Python's own way out would take seconds."""
     logging.shutdown()
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)
 
 
-class Child:
-    """A started process.
+def pause(pid: int, seconds: float) -> subprocess.Popen[bytes]:
+    """Send SIGSTOP to `pid`, and SIGCONT after `seconds`, by a small process that is returned.
+
+    That process is started first and has a session of its own, because `pid` may be this process,
+    and must go on even if the launcher is killed meanwhile.
+    """
+    command = ["/bin/sh", "-c", f"sleep {seconds:.3f}; kill -CONT {pid}"]
+    waker = subprocess.Popen(
+        command, start_new_session=True, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    )
+    os.kill(pid, signal.SIGSTOP)
+    return waker
+
+
+class Process:
+    """One start of a job, wherever it runs: a child, a Slurm step, Ray tasks, a simulated one.
+
+    A subclass has to say when it has ended. The other defaults suit one that cannot be observed.
+    """
+
+    name: str  # for messages
+    log: Path
+    was_told = False  # to end; a script's own handler may not bear a second signal
+
+    def exit_code(self) -> int | None:
+        """Return None while it runs. A negative code is the signal that has ended it."""
+        raise NotImplementedError
+
+    def has_ended(self) -> bool:
+        return self.exit_code() is not None
+
+    def terminate(self) -> None:
+        """Tell it to save and end. This has no effect once it has ended."""
+
+    def kill(self) -> None:
+        """End it at once, with all that it has started."""
+
+    def pause(self, seconds: float) -> None:
+        """Freeze it for so long, as an injected fault."""
+        raise NotImplementedError
+
+    def resume(self) -> None:
+        """End a pause early."""
+
+    def renice(self, more: int = 0) -> bool:
+        """Set its nice value to this process's plus `more`. Return whether that is allowed."""
+        return True
+
+    def bytes_moved(self) -> tuple[int, int]:
+        """Return how many bytes it has read and written, for a `Patience`."""
+        return 0, 0
+
+    def has_survivors(self) -> bool:
+        """Return whether it, or anything that it has started, still runs."""
+        return not self.has_ended()
+
+    def said(self, key: str) -> Any:
+        """Return the value of `key` in the first line of JSON that it has printed, or None."""
+        return None
+
+    def tail(self, lines: int = LOG_TAIL_LINES) -> str:
+        """Return the last lines that it has logged."""
+        return ""
+
+    def reason(self) -> str:
+        """Return why it has failed, in one line of its own, or else ""."""
+        return ""
+
+    def description(self) -> str:
+        """Return how it has ended, for a message."""
+        code = self.exit_code()
+        if code is None:
+            return f"{self.name} is still running"
+        if code < 0:
+            return f"{self.name} was ended by {signal.Signals(-code).name}"
+        return f"{self.name} ended with exit code {code}"
+
+    def ending(self) -> str:
+        """Return its `description`, with its `reason` in brackets if it has one."""
+        reason = self.reason()
+        return f"{self.description()} ({reason})" if reason else self.description()
+
+
+class ChildFailed(RuntimeError):
+    """A process ended, or did not get ready. The message has its reason and the end of its log."""
+
+    def __init__(self, process: Process, said: str = "") -> None:
+        said = ": ".join(filter(None, (said or process.description(), process.reason())))
+        super().__init__(f"{said}; end of {process.log}:\n{process.tail()}")
+
+
+class Child(Process):
+    """A process of this machine, which starts at once.
 
     Args:
-        name: for messages.
-        log: gets stdout and stderr.
+        log: gets stdout and stderr, after what earlier processes have written there.
         keep_stdin: the child gets a pipe, for `tell` and `close_stdin`.
-        forks: starts it; None: as a new process.
+        forks: the server that forks it. Without one, it is a new process.
         ends_by: the signal that `terminate` sends.
     """
 
@@ -100,13 +188,14 @@ class Child:
         forks: ForkServer | None = None,
         ends_by: int = signal.SIGTERM,
     ) -> None:
-        self.name, self.ends_by = name, ends_by
+        self.name = name
         self.log = log
-        self.was_told = False  # to end; a script's own handler may not bear a second signal
+        self.ends_by = ends_by
+        self._waker: subprocess.Popen[bytes] | None = None  # ends the latest pause
         log.parent.mkdir(parents=True, exist_ok=True)
         parent = os.getpid()
         with open(log, "ab") as out:
-            self._log_start = out.seek(0, os.SEEK_END)  # after what an earlier process wrote
+            self._log_start = out.seek(0, os.SEEK_END)
             self._process: subprocess.Popen[bytes] | Fork
             if forks is not None:
                 self._process = forks.start(command, environment, out, keep_stdin)
@@ -123,23 +212,17 @@ class Child:
         self.pid = self._process.pid
 
     def exit_code(self) -> int | None:
-        """None while it runs; negative: the signal that ended it."""
         return self._process.poll()
 
     def wait(self, timeout_s: float | None = None) -> int | None:
-        """Exit code, or None where it still runs after `timeout_s`."""
+        """Return the exit code, or None if it still runs after `timeout_s`."""
         try:
             return self._process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             return None
 
-    def bytes_moved(self) -> tuple[int, int]:
-        """Return how many bytes it and its own children have read and written, for a `Patience`."""
-        counts = [bytes_moved(pid) for pid in family(self.pid)]
-        return sum(read for read, _ in counts), sum(written for _, written in counts)
-
     def tell(self, line: str) -> bool:
-        """Write a line to its stdin; False: it has ended."""
+        """Write a line to its stdin. Return False if it has ended."""
         assert self._process.stdin is not None  # it keeps its stdin
         try:
             self._process.stdin.write(line.encode() + b"\n")
@@ -149,76 +232,58 @@ class Child:
         return True
 
     def close_stdin(self) -> None:
-        """Nothing more will be told."""
         if self._process.stdin is not None:
             with contextlib.suppress(BrokenPipeError):
                 self._process.stdin.close()
 
     def terminate(self) -> None:
-        """Tell it to end; without effect on a process that has."""
         self.was_told = True
         self._process.send_signal(self.ends_by)
 
     def kill(self) -> None:
-        """SIGKILL to the child and to all that it started in its session; then reap it."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
         self._process.wait()
         self.close_stdin()
 
-    def renice(self, more: int = 0) -> bool:
-        """Give it and all that it started the launcher's own priority value and so much more.
+    def pause(self, seconds: float) -> None:
+        self._waker = pause(self.pid, seconds)
 
-        Returns:
-            Whether that is allowed: only root may lower a value.
-        """
+    def resume(self) -> None:
+        if self._waker is not None:
+            self._waker.kill()
+            self._waker.wait()
+            self._process.send_signal(signal.SIGCONT)
+
+    def renice(self, more: int = 0) -> bool:
         own = os.getpriority(os.PRIO_PROCESS, 0)
         try:
-            # every thread: its session has one group
-            os.setpriority(os.PRIO_PGRP, self.pid, own + more)
-        except PermissionError:
+            os.setpriority(os.PRIO_PGRP, self.pid, own + more)  # so every thread gets it
+        except PermissionError:  # only root may lower a value
             return False
         except ProcessLookupError:
-            pass  # it has ended: nothing is left to be slow
+            pass  # it has ended, so nothing is left to be slow
         return True
 
+    def bytes_moved(self) -> tuple[int, int]:
+        counts = [bytes_moved(pid) for pid in family(self.pid)]
+        return sum(read for read, _ in counts), sum(written for _, written in counts)
+
+    def has_survivors(self) -> bool:
+        return bool(family(self.pid))
+
     def said(self, key: str) -> Any:
-        """The value of `key` in the first JSON object with it that this process has printed; None
-        where there is none yet."""
         with open(self.log, "rb") as file:
             file.seek(self._log_start)
             for line in file:
-                if line.startswith(b'{"') and line.endswith(b"\n"):
-                    found = json.loads(line)
-                    if key in found:
-                        return found[key]
+                is_whole_object = line.startswith(b'{"') and line.endswith(b"\n")
+                if is_whole_object and key in (found := json.loads(line)):
+                    return found[key]
         return None
 
     def tail(self, lines: int = LOG_TAIL_LINES) -> str:
-        """The last lines that this process has logged."""
-        with open(self.log, "rb") as file:
-            size = file.seek(0, os.SEEK_END)
-            file.seek(max(self._log_start, size - 16384))
-            text = file.read().decode(errors="replace")
-        return "\n".join(text.splitlines()[-lines:])
+        return "\n".join(end_of(self.log, self._log_start).splitlines()[-lines:])
 
     def reason(self) -> str:
-        """Why it has failed, in one line of its own; "" unless it has ended with an exit code."""
-        return failure_reason(self.log, self._log_start) if (self.exit_code() or 0) > 0 else ""
-
-    def description(self) -> str:
-        """How it ended, for a message."""
-        code = self.exit_code()
-        if code is None:
-            return f"{self.name} is still running"
-        if code < 0:
-            return f"{self.name} was ended by {signal.Signals(-code).name}"
-        return f"{self.name} ended with exit code {code}"
-
-
-class ChildFailed(RuntimeError):
-    """A process ended, or did not get ready; the message has its reason and the end of its log."""
-
-    def __init__(self, child: Child, said: str = "") -> None:
-        said = ": ".join(filter(None, (said or child.description(), child.reason())))
-        super().__init__(f"{said}; end of {child.log}:\n{child.tail()}")
+        has_failed_by_itself = (self.exit_code() or 0) > 0
+        return failure_reason(self.log, self._log_start) if has_failed_by_itself else ""

@@ -84,7 +84,8 @@ def measure(
         strategy = DecoupledDiLoCoStrategy(starter.address, learner="0", data="none")
         fit(values, steps, strategy, times, receiver)
     finally:
-        end_all([[child] for child in reversed(children)], END_S, END_S)
+        for child in reversed(children):
+            end_all([child], END_S)
     lines = (folder / "receiver.log").read_text().splitlines()
     return compare(times, [json.loads(line) for line in lines if line.startswith("{")])
 

@@ -328,7 +328,8 @@ class AwaySyncer:
             host = proxy_host("0")
             yield f"tcp://{host}:{parse_listen(starter.address)[1]}", host
         finally:
-            end_all([[child] for child in self._children], END_S, END_S)
+            for child in self._children:
+                end_all([child], END_S)
 
     @contextlib.contextmanager
     def outage(self, kind: str | None, warm: Event) -> Iterator[None]:

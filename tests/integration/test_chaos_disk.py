@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from dd_lightning.experiment.settings.chaos import may_mount
-from dd_lightning.experiment.training.faults.orders import pause, resume
+from dd_lightning.experiment.training.faults.orders import resume
+from dd_lightning.host.processes import pause
 from dd_lightning.lab.chaos.injector import SmallDisk
 
 pytestmark = pytest.mark.integration

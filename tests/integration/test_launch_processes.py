@@ -1,4 +1,4 @@
-"""Children: scrubbed environment, log files, ended by stage, killed with what they started."""
+"""Children: scrubbed environment, log files, paused, and killed with what they started."""
 
 from __future__ import annotations
 
@@ -64,25 +64,10 @@ def test_the_tail_is_the_last_lines(start):
     assert child.tail(lines=2) == "98\n99"
 
 
-def test_stages_end_in_order(start, tmp_path):
-    note = (
-        "import signal, sys, time\n"
-        "def end(*_):\n"
-        f"    open({str(tmp_path / 'order')!r}, 'a').write(NAME)\n"
-        "    sys.exit()\n"
-        "signal.signal(signal.SIGTERM, end)\n"
-    )
-    first = start(f"NAME = '1'\n{note}{WAIT}", "first")
-    second = start(f"NAME = '2'\n{note}{WAIT}", "second")
-    until(lambda: "ready" in first.tail() and "ready" in second.tail())
-    assert end_all([[second], [first]], TIMEOUT_S, 2 * TIMEOUT_S) == []
-    assert (tmp_path / "order").read_text() == "21"
-
-
 def test_who_ignores_sigterm_is_killed_and_named(start):
     child = start(IGNORE_TERM + WAIT)
     until(lambda: "ready" in child.tail())
-    assert end_all([[child]], 0.1, 0.2) == ["child"]
+    assert end_all([child], 0.2) == ["child"]
     assert child.exit_code() == -9
 
 
@@ -91,7 +76,7 @@ def test_grandchildren_end_too(start):
     child = start(spawn + WAIT)
     until(lambda: child.tail().count("ready") == 2)
     (grandchild,) = psutil.Process(child.pid).children()
-    end_all([[child]], TIMEOUT_S, TIMEOUT_S)
+    end_all([child], TIMEOUT_S)
     until(lambda: not grandchild.is_running() or grandchild.status() == psutil.STATUS_ZOMBIE)
 
 
@@ -141,3 +126,11 @@ def test_what_a_child_said_is_not_what_an_earlier_one_said(start):
     second = start("print('{\"other\": 2}')")
     assert second.wait(TIMEOUT_S) == 0
     assert second.said("ready") is None and second.said("other") == 2
+
+
+def test_a_paused_child_can_be_let_go_on_early(start):
+    child = start(WAIT)
+    child.pause(600.0)
+    until(lambda: psutil.Process(child.pid).status() == psutil.STATUS_STOPPED)
+    child.resume()
+    until(lambda: "ready" in child.tail())

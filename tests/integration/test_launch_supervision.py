@@ -79,11 +79,11 @@ class FakeStarter:
             tape.write("dead", 0.0, cause="connection closed", **learner)
         tape.close()
 
-    def start(self, role, again=False, nice=0):
+    def start(self, role, again=False):
         """As the launcher's own: the first start of a role is not `again`."""
         assert again == (role in self.started)
-        self.niced += [role] if nice else []
         child = self._start(role, keep_stdin=role == "evaluator")
+        child.renice = lambda more=0: self.niced.extend([role] if more else []) or True
         if role not in ("evaluator", "proxy"):
             self._tell(role, self.started.count(role))
         return child
@@ -98,6 +98,9 @@ class FakeStarter:
         return child
 
     def prepare(self):
+        pass
+
+    def end_early_learners(self):
         pass
 
     def wait_for(self, child, key):
@@ -141,9 +144,10 @@ def execute(monkeypatch, tmp_path):
         monkeypatch.setattr(
             "dd_lightning.experiment.running.course.finish_run", lambda *_, **__: None
         )
+        monkeypatch.setattr("dd_lightning.launch.local.ProcessStarter", lambda *_: starter)
         said = Said(lambda: end.touch() if starter.others_ended() else None)
         before = psutil.Process().children(recursive=True)  # the fork server of other tests
-        outcome = run_locally(settings, tmp_path, said, starter)
+        outcome = run_locally(settings, tmp_path, said)
         assert set(psutil.Process().children(recursive=True)) <= set(before)
         starts = {role: starter.started.count(role) for role in starter.started}
         assert all(starter.niced.count(role) == count - 1 for role, count in starts.items())

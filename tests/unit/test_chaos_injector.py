@@ -12,7 +12,6 @@ import pytest
 from dd_lightning.experiment.settings.chaos import FaultPlan, RunShape
 from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, append
 from dd_lightning.lab.chaos.injector import RunChaos
-from dd_lightning.launch.local import ChaosTargets
 from dd_lightning.records.tape_parts import NewRows
 
 pytestmark = pytest.mark.unit
@@ -31,17 +30,16 @@ class Table:
         self.has_proxy, self.now_s = True, 0.0
         self.paused, self.resumed, self.said = [], 0, []
 
-    def pid(self, role):
-        return self.pids.get(role)
+    def find(self, role):
+        def resume():
+            self.resumed += 1
 
-    def signal(self, role, number):
-        self.signals.append((role, number))
-
-    def pause(self, role, seconds):
-        self.paused.append((role, seconds))
-
-    def resume(self):
-        self.resumed += 1
+        process = SimpleNamespace(
+            kill=lambda: self.signals.append((role, signal.SIGKILL)),
+            pause=lambda seconds: self.paused.append((role, seconds)),
+            resume=resume,
+        )
+        return process if role in self.pids else None
 
     def proxy(self, command):
         self.commands += [dict(command)] if self.has_proxy else []
@@ -66,7 +64,9 @@ def make(tmp_path, table):
             write_checkpoint(tmp_path)
         plan = FaultPlan.load({"name": "test", "faults": list(faults), **values}, shape)
         clock, wall = (lambda: table.now_s), (lambda: WALL_S + table.now_s)
-        return RunChaos(plan, tmp_path, table, table.said.append, table, clock, wall)
+        return RunChaos(
+            plan, tmp_path, table.find, table.proxy, table.said.append, table, clock, wall
+        )
 
     return chaos
 
@@ -150,29 +150,6 @@ def test_a_pause_ends_by_itself_or_with_the_run(make, table):
     assert table.paused == [("learner 0", 4.0)] and rows(chaos)[0]["until"] == 6.0
     chaos.release()
     assert table.resumed == 1
-
-
-def test_children_that_are_paused_go_on_with_the_end_of_the_run(monkeypatch):
-    stopped, went_on = [], []
-
-    class Waker:
-        def kill(self):
-            pass
-
-        def wait(self):
-            pass
-
-    module = "dd_lightning.launch.local"
-    monkeypatch.setattr(f"{module}.pause", lambda pid, s: stopped.append((pid, s)) or Waker())
-    monkeypatch.setattr(f"{module}.resume", went_on.append)
-    child = SimpleNamespace(pid=10, exit_code=lambda: None)
-    children = ChaosTargets({"learner 0": child}.get)
-    children.pause("learner 0", 4.0)
-    children.pause("learner 1", 4.0)  # not there
-    assert stopped == [(10, 4.0)]
-    children.resume()
-    children.resume()
-    assert went_on == [10]
 
 
 @pytest.mark.parametrize(
@@ -312,7 +289,9 @@ def ended(tmp_path, table):
 
     def end(whole, **values):
         plan, said = FaultPlan.load({"name": "test", **values}, SHAPE), []
-        chaos = RunChaos(plan, tmp_path, table, said.append, table, lambda: table.now_s)
+        chaos = RunChaos(
+            plan, tmp_path, table.find, table.proxy, said.append, table, lambda: table.now_s
+        )
         chaos.poll()
         return *chaos.end(whole), said
 

@@ -13,7 +13,7 @@ from omegaconf import OmegaConf
 
 import conf
 from dd_lightning.experiment.training import early
-from dd_lightning.launch.jobs.starter import EARLY
+from dd_lightning.launch.jobs.preparation import EARLY
 from dd_lightning.tasks.data.shards import read_manifest
 from dd_lightning.tasks.text.prepare import read_data
 

@@ -84,7 +84,7 @@ class Scripted:
 def follow(engine, folder, seconds):
     """When the run was known to be over (None: never), and what was said."""
     now, said = 0, []
-    jobs = cluster.Jobs(engine, folder, said.append, clock=lambda: now)
+    jobs = cluster.ClusterWatch(engine, folder, said.append, clock=lambda: now)
     while now < seconds and not jobs.is_over():
         now += 1
     return (now if now < seconds else None), said

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from dd_lightning.experiment.running.supervisor import FOLLOWED_LINES, Supervisor
+from dd_lightning.experiment.running.attendance import FOLLOWED_LINES, Attendance
 from dd_lightning.records.tape_parts import NewRows
 
 pytestmark = pytest.mark.unit
@@ -30,7 +30,7 @@ SYNCER_START = [{"event": "syncer_start", "epoch": epoch} for epoch in range(4)]
 @pytest.fixture
 def run():
     """Syncer and learner 0 at work in epoch 1."""
-    found = Supervisor(max_restarts=9, restart_after_s=0.0)
+    found = Attendance()
     for role in ("syncer", "learner 0"):
         found.started(role)
     for event in (SYNCER_START[1], join("0"), state("0"), merge(1)):
@@ -41,12 +41,12 @@ def run():
 
 def dies(run, role):
     """It is killed, and started again."""
-    run.ended(role, -9, 0.0)
+    run.died(role)
     run.started(role)
 
 
 def test_a_learner_is_missing_until_it_has_joined_and_made_a_step(run):
-    run.ended("learner 0", -9, 0.0)
+    run.died("learner 0")
     (sentence,) = run.missing()
     assert sentence == "learner 0 died, and its next life had not joined when the run ended"
     run.started("learner 0")

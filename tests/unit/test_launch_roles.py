@@ -11,6 +11,7 @@ import pytest
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.host.logs import DataProgress
 from dd_lightning.host.processes import Child
+from dd_lightning.launch.jobs.preparation import await_check
 from dd_lightning.launch.jobs.starter import ProcessStarter
 from tests.unit.test_launch_settings import resolved
 
@@ -75,10 +76,8 @@ def test_mirror_and_metrics_are_handed_to_the_syncer(commands):
     assert {"--mirror=/copies/a", "--metrics=127.0.0.1:9400"} <= set(starter.start_syncer())
 
 
-def test_data_is_not_made_a_second_time_beside_the_launcher_s_own_preparation(
-    commands, tmp_path, monkeypatch
-):
-    starter, log, said = commands(), tmp_path / "prepare.log", []
+def test_data_is_not_made_a_second_time_beside_the_launcher_s_own_preparation(tmp_path):
+    log, said = tmp_path / "prepare.log", []
 
     def shell(text, **options):
         return Child("prepare", ["/bin/sh", "-c", text], log, os.environ, **options)
@@ -86,6 +85,5 @@ def test_data_is_not_made_a_second_time_beside_the_launcher_s_own_preparation(
     progress = DataProgress(log, said.append)
     early = shell("sleep 0.3; echo 'x INFO data: made'")
     second = "cat; echo 'x INFO data: found'"
-    monkeypatch.setattr(starter, "_start", lambda *_, **options: shell(second, **options))
-    starter._make_data(progress, early)
+    await_check(shell(second, keep_stdin=True), early, progress)
     assert said == ["data: made", "data: found"]

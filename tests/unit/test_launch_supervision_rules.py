@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import signal
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from dd_lightning.errors import ExitCode
+from dd_lightning.experiment.running.jobs import RunJobs
 from dd_lightning.experiment.running.restarts import (
     CRASH_LOOP,
     DONE,
@@ -13,79 +18,106 @@ from dd_lightning.experiment.running.restarts import (
     LEFT,
     MOST_BACK_OFF_S,
     RESTART,
+    Restarts,
 )
-from dd_lightning.experiment.running.supervisor import Supervisor
+from dd_lightning.experiment.running.supervisor import Job, Supervisor
 from dd_lightning.host import interrupt as signals
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.syncer.command import MOVED_CODE
+from dd_lightning.host.processes import Process
+from dd_lightning.protocol.safeguards.health import KEPT_OUT
 
 pytestmark = pytest.mark.unit
 KILLED = -9
 
 
-def supervise(*roles, max_restarts=20, restart_after_s=1.0):
-    """Their first processes were started, and none has joined yet."""
-    supervisor = Supervisor(max_restarts, restart_after_s)
-    for role in roles:
-        supervisor.started(role)
-    return supervisor
+class Stub(Process):
+    """A process that ends when the test gives it a code."""
+
+    def __init__(self, name, again):
+        self.name, self.code = name, None
+
+    def exit_code(self):
+        return self.code
 
 
-def joins(supervisor, learner):
-    supervisor.feed({"event": "join", "learner": learner, "cause": "join"})
+class Jobs(RunJobs):
+    """A run's supervisor with stubs as its processes. None has joined yet."""
+
+    def __init__(self, *roles, max_restarts=20, restart_after_s=1.0):
+        self.now = 0.0
+        settings = SimpleNamespace(max_restarts=max_restarts, restart_after_s=restart_after_s)
+        super().__init__(settings, Path("no run"), Stub, print, lambda: self.now)
+        for role in roles:
+            self.start_role(role)
+
+    def joins(self, learner):
+        self.attendance.feed({"event": "join", "learner": learner, "cause": "join"})
+
+    def ends(self, role, code):
+        self.running[role].code = code
+        (ended,) = self.reap()
+        return ended.decision
+
+    def running_at(self, now):
+        self.now = now
+        self.restart_due()
+        return list(self.running)
 
 
-def test_a_killed_process_is_due_after_the_pause_and_handed_out_once():
-    supervisor = supervise("learner 0")
-    joins(supervisor, "0")
-    what, why = supervisor.ended("learner 0", KILLED, 10.0)
-    assert what == RESTART and "SIGKILL" in why
-    assert supervisor.waiting == {"learner 0": 11.0} and supervisor.due(10.9) == []
-    assert supervisor.due(11.0) == ["learner 0"] and supervisor.due(12.0) == []
-    assert not supervisor.waiting
+def test_a_killed_process_is_started_once_after_the_pause():
+    jobs = Jobs("learner 0")
+    jobs.joins("0")
+    jobs.now = 10.0
+    decision = jobs.ends("learner 0", KILLED)
+    assert decision.what == RESTART and "SIGKILL" in decision.why
+    assert jobs.waiting == {"learner 0": 11.0} and jobs.running_at(10.9) == []
+    assert jobs.running_at(11.0) == ["learner 0"] and not jobs.waiting
 
 
 @pytest.mark.parametrize(("code", "what"), [(0, DONE), (130, LEFT), (-15, LEFT), (2, GIVE_UP)])
 def test_who_ended_by_itself_or_for_a_wrong_setting_is_not_started_again(code, what):
-    supervisor = supervise("learner 0")
-    assert supervisor.ended("learner 0", code, 0.0)[0] == what
-    assert not supervisor.waiting
+    jobs = Jobs("learner 0")
+    assert jobs.ends("learner 0", code).what == what and not jobs.waiting
 
 
 def test_a_syncer_that_was_told_to_move_is_started_again_at_once():
-    supervisor = supervise("syncer", max_restarts=0, restart_after_s=9.0)
-    assert supervisor.ended("syncer", MOVED_CODE, 3.0)[0] == RESTART
-    assert supervisor.waiting == {"syncer": 3.0}
+    jobs = Jobs("syncer", max_restarts=0, restart_after_s=9.0)
+    assert jobs.ends("syncer", ExitCode.MOVED).what == RESTART
+    assert jobs.running_at(0.0) == ["syncer"]
 
 
 def test_restarts_are_counted_per_process():
-    supervisor = supervise("learner 0", "learner 1", max_restarts=1, restart_after_s=0.0)
-    for learner in ("0", "1"):
-        joins(supervisor, learner)
-        assert supervisor.ended(f"learner {learner}", KILLED, 0.0)[0] == RESTART
-    assert supervisor.due(0.0) == ["learner 0", "learner 1"]
-    supervisor.started("learner 0")
-    joins(supervisor, "0")
-    what, why = supervisor.ended("learner 0", KILLED, 1.0)
-    assert what == GIVE_UP and "started again 1 times" in why
+    jobs = Jobs("learner 0", "learner 1", max_restarts=1, restart_after_s=0.0)
+    for learner in ("1", "0"):
+        jobs.joins(learner)
+        assert jobs.ends(f"learner {learner}", KILLED).what == RESTART
+    assert jobs.running_at(0.0) == ["learner 0", "learner 1"]
+    jobs.joins("0")
+    decision = jobs.ends("learner 0", KILLED)
+    assert decision.what == GIVE_UP and "started again 1 times" in decision.why
 
 
 def test_without_restarts_the_setting_is_named():
-    what, why = supervise("learner 0", max_restarts=0).ended("learner 0", 1, 0.0)
-    assert what == GIVE_UP and "launcher.max_restarts is 0" in why
+    decision = Jobs("learner 0", max_restarts=0).ends("learner 0", 1)
+    assert decision.what == GIVE_UP and "launcher.max_restarts is 0" in decision.why
+
+
+def test_a_learner_that_the_guard_keeps_out_is_not_started_again():
+    jobs = Jobs("learner 0")
+    jobs.joins("0")
+    jobs.attendance.feed({"event": "dead", "learner": "0", "cause": KEPT_OUT})
+    assert jobs.ends("learner 0", 1).what == GIVE_UP
 
 
 def ends_at_once(restart_after_s, codes):
     """What is done, and the pauses before the starts, of lives that never join."""
-    supervisor = supervise("learner 0", restart_after_s=restart_after_s)
-    now, done, pauses = 0.0, [], []
+    jobs = Jobs("learner 0", restart_after_s=restart_after_s)
+    done, pauses = [], []
     for code in codes:
-        done.append(supervisor.ended("learner 0", code, now)[0])
-        for due_s in supervisor.waiting.values():
-            pauses.append(due_s - now)
-            now = due_s
-            assert supervisor.due(now) == ["learner 0"]
-            supervisor.started("learner 0")
+        done.append(jobs.ends("learner 0", code).what)
+        for due_s in list(jobs.waiting.values()):
+            pauses.append(due_s - jobs.now)
+            assert jobs.running_at(due_s) == ["learner 0"]
     return done, pauses
 
 
@@ -101,13 +133,12 @@ def test_ends_of_another_kind_are_no_loop():
 
 
 def test_who_joins_in_between_is_no_loop():
-    supervisor = supervise("learner 0")
+    jobs = Jobs("learner 0")
     for turn in range(10):
-        joins(supervisor, "0")
-        supervisor.ended("learner 0", KILLED, turn)
-        assert supervisor.waiting == {"learner 0": turn + 1.0}
-        assert supervisor.due(turn + 1.0) == ["learner 0"]
-        supervisor.started("learner 0")
+        jobs.joins("0")
+        jobs.ends("learner 0", KILLED)
+        assert jobs.waiting == {"learner 0": turn + 1.0}
+        assert jobs.running_at(turn + 1.0) == ["learner 0"]
 
 
 def test_the_pause_has_a_bound():
@@ -117,36 +148,81 @@ def test_the_pause_has_a_bound():
 
 def restarted():
     """A learner whose second process has not been heard of yet."""
-    supervisor = supervise("learner 0")
-    joins(supervisor, "0")
-    supervisor.ended("learner 0", KILLED, 0.0)
-    supervisor.started("learner 0")
-    assert "had not joined" in supervisor.missing()[0]
-    return supervisor
+    jobs = Jobs("learner 0")
+    jobs.joins("0")
+    jobs.ends("learner 0", KILLED)
+    jobs.running_at(1.0)
+    assert "had not joined" in jobs.attendance.missing()[0]
+    return jobs
 
 
 def test_a_new_process_that_a_restarted_syncer_hears_of_first_has_joined():
     """The syncer before was killed between its join and the row of it."""
-    supervisor = restarted()
-    supervisor.feed({"event": "syncer_start", "epoch": 2})
-    supervisor.feed({"event": "join", "learner": "0", "cause": "re-attach"})
-    assert "had not finished a step" in supervisor.missing()[0]
-    supervisor.feed({"event": "state", "learner": "0", "state": "training"})
-    assert not supervisor.missing()
+    attendance = restarted().attendance
+    attendance.feed({"event": "syncer_start", "epoch": 2})
+    attendance.feed({"event": "join", "learner": "0", "cause": "re-attach"})
+    assert "had not finished a step" in attendance.missing()[0]
+    attendance.feed({"event": "state", "learner": "0", "state": "training"})
+    assert not attendance.missing()
 
 
 def test_who_died_after_its_last_step_has_none_to_do():
-    supervisor = restarted()
-    joins(supervisor, "0")
-    supervisor.feed({"event": "leave", "learner": "0"})
-    assert not supervisor.missing()
+    jobs = restarted()
+    jobs.joins("0")
+    jobs.attendance.feed({"event": "leave", "learner": "0"})
+    assert not jobs.attendance.missing()
 
 
-def test_cancelled_restarts_are_not_due():
-    supervisor = supervise("learner 0")
-    supervisor.ended("learner 0", KILLED, 0.0)
-    supervisor.cancel()
-    assert not supervisor.waiting and supervisor.due(99.0) == []
+def test_a_stopped_job_is_not_started_again():
+    jobs = Jobs("learner 0")
+    jobs.ends("learner 0", KILLED)
+    jobs.stop("learner 0")
+    assert jobs.running_at(99.0) == []
+
+
+class OneJob(Job):
+    """Its processes end with these codes; None runs until it is ended, and then gives 130."""
+
+    name = "job"
+
+    def __init__(self, *codes, pause_s=0.0):
+        self.codes, self.restarts, self.calls = list(codes), Restarts("auto", pause_s), []
+
+    def start(self):
+        self.calls.append("start")
+        process = Stub(self.name, False)
+        process.code = self.codes.pop(0)
+        return process
+
+    def end(self, process):
+        self.calls.append("end")
+        process.code = 130 if process.code is None else process.code
+
+    def judge(self, process, code, seconds):
+        return self.restarts.after_seconds(code, seconds)
+
+
+def test_one_job_is_supervised_to_its_end_and_each_process_is_cleared_away():
+    job = OneJob(1, 0)
+    assert Supervisor().supervise(job).what == DONE
+    assert job.calls == ["start", "end"] * 2
+
+
+def test_who_is_told_to_end_ends_its_process_and_judges_it():
+    assert Supervisor().supervise(OneJob(None), lambda: True).code == 130
+
+
+def test_who_is_told_to_end_during_the_pause_starts_nothing_more():
+    job = OneJob(1, 0, pause_s=3600.0)
+    assert Supervisor().supervise(job, lambda: "end" in job.calls).what == RESTART
+    assert job.calls == ["start", "end"]
+
+
+def test_a_second_ctrl_c_does_not_leave_the_process_behind():
+    job = OneJob(None)
+    with pytest.raises(KeyboardInterrupt):
+        Supervisor().supervise(job, Mock(side_effect=KeyboardInterrupt))
+    assert job.calls == ["start", "end"]
 
 
 def test_two_signals_at_once_are_one(monkeypatch):

@@ -8,7 +8,8 @@ from omegaconf import OmegaConf
 
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.launch.commands.run import to_overrides
-from dd_lightning.launch.jobs.devices import devices_of
+from dd_lightning.launch.jobs.devices import deal_gpus, visible_gpus
+from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit
 
@@ -72,8 +73,13 @@ def test_what_cannot_be_is_refused(argv, said, script):
 )
 def test_learners_share_the_gpus(monkeypatch, given, learners, shares):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", given)
-    found = [devices_of(number, learners) for number in range(learners)]
-    assert [one.get("CUDA_VISIBLE_DEVICES") for one in found] == shares
+    settings = check_settings(
+        resolved("task=script", f"task.script={__file__}", f"learners={learners}")
+    )
+    dealt = deal_gpus(settings, visible_gpus())
+    assert [
+        ",".join(dealt.get(f"learner {index}", ())) or None for index in range(learners)
+    ] == shares
 
 
 def test_a_run_that_goes_on_takes_the_script_s_new_arguments(script):

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import errno
-import signal
 
 import pytest
 
 from dd_lightning.experiment.settings.simulated import JoinLeaveSchedule, Move, Simulate
-from dd_lightning.lab.simulate.processes import VirtualChildren, VirtualDisk, VirtualProcess
+from dd_lightning.lab.simulate.processes import VirtualDisk
 from dd_lightning.lab.simulate.time import Actor, VirtualTime
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.transport.frames import SILENCE_S, Disconnected
@@ -98,43 +97,6 @@ def test_a_full_disk_refuses_as_the_system_does():
     assert raised.value.errno == errno.ENOSPC
     disk.free()
     disk.check()
-
-
-class Process(VirtualProcess):
-    """Notes what is done to it."""
-
-    def __init__(self):
-        super().__init__("learner 0", 1)
-        self.done, self.code = [], None
-
-    def exit_code(self):
-        return self.code
-
-    def kill(self):
-        self.done.append("kill")
-
-    def terminate(self):
-        self.done.append("terminate")
-
-    def pause(self, seconds):
-        self.done.append(seconds)
-
-    def resume(self):
-        self.done.append("resume")
-
-
-def test_children_are_found_by_role_and_paused_ones_go_on_at_the_end():
-    process, commands = Process(), []
-    children = VirtualChildren({"learner 0": process}.get, commands.append)
-    assert children.pid("learner 0") == 1 and children.pid("learner 1") is None
-    children.pause("learner 0", 3.0)
-    children.resume()
-    children.resume()
-    children.signal("learner 0", signal.SIGKILL)
-    assert process.done == [3.0, "resume", "kill"]
-    process.code = 0
-    assert children.pid("learner 0") is None
-    assert children.proxy({"do": "cut"}) and commands == [{"do": "cut"}]
 
 
 def test_a_stopped_learner_gives_no_sign_of_life_and_hears_of_it_when_it_goes_on():

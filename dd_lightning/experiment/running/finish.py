@@ -51,7 +51,7 @@ def finish_run(
             log.warning("no figures and no report.html: %s", error)
     else:
         folders = (folder, *other_syncers(folder))
-        first, *others = (read_results(one).reader.summary() for one in folders)
+        first, *others = (read_results(part).reader.summary() for part in folders)
         write_summary(folder, whole_summary(first, others, is_one_syncer(folder)))
     if loggers:
         _finish_loggers(folder, loggers)
@@ -60,13 +60,15 @@ def finish_run(
 def _complete_tape(folder: Path, status: str, events: Sequence[Mapping[str, Any]]) -> None:
     """Append `events`, new evaluations, and the run's end if it is missing or was worse."""
     record = read_record(folder)
-    end, last_s = record.end, record.last_s
+    end = record.end
+    last_s = record.last_s
     tape = TapeWriter(folder / TAPE)
     for event in (*events, *record.new_evaluations(folder)):
         tape.write(**event)
     if end is None or (status != "finished" and end["status"] != status):
         end = end or {}
-        digest, seconds = end.get("parameters_sha256"), end.get("seconds", last_s)
+        digest = end.get("parameters_sha256")
+        seconds = end.get("seconds", last_s)
         tape.write("run_end", last_s, status=status, parameters_sha256=digest, seconds=seconds)
     tape.close()
 

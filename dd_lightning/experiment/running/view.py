@@ -170,7 +170,7 @@ class View:
     def __enter__(self) -> Self:
         self._status = StatusFile(self._folder)
         handlers = logging.getLogger().handlers
-        self._consoles = [one for one in handlers if type(one) is logging.StreamHandler]
+        self._consoles = [each for each in handlers if type(each) is logging.StreamHandler]
         for handler in self._consoles:
             handler.addFilter(self._divert)
         return self
@@ -214,7 +214,7 @@ class View:
         if not (rows := self._evaluations.read()):
             return
         self._metrics += [{key: row.get(key) for key in ("metrics", "initial")} for row in rows]
-        steps = {one["file"]: one["step"] for one in status.get("checkpoints", ())}
+        steps = {saved["file"]: saved["step"] for saved in status.get("checkpoints", ())}
         self._validated = {
             "validation_loss": rows[-1]["loss"],
             "validation_step": rows[-1].get("run_step", steps.get(rows[-1]["file"])),
@@ -248,8 +248,8 @@ class View:
         warnings = status.get("warnings", ())
         news += [(WARNING, text) for text in warnings if text not in self._on_tape]
         news = [message for message in news if message not in in_order] + in_order
-        for one in status.get("refused", ()):
-            news.append((WARNING, f"{one['who']} is refused: {one['reason']}"))
+        for peer in status.get("refused", ()):
+            news.append((WARNING, f"{peer['who']} is refused: {peer['reason']}"))
         for prefix, text in news:
             self._tell(prefix, text)
         for kind, wave in list(self._waves.items()):

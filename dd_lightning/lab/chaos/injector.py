@@ -12,13 +12,12 @@ import json
 import logging
 import os
 import shutil
-import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from dd_lightning.experiment.settings.chaos import FaultPlan, PoissonPlan
 from dd_lightning.experiment.settings.faults import (
@@ -32,32 +31,14 @@ from dd_lightning.experiment.settings.faults import (
     proxy_command,
 )
 from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, append
+from dd_lightning.host.processes import Process
 from dd_lightning.records.tape_parts import NewRows
 
 log = logging.getLogger(__name__)
 
 # --- What faults are done to ----------------------------------------------------------------------
 #
-# The launcher has real processes and a real disk, the simulator others.
-
-
-class Processes(Protocol):
-    """The run's processes by role: "syncer", "learner 0"."""
-
-    def pid(self, role: str) -> int | None:
-        """None while it is not there."""
-
-    def signal(self, role: str, number: int) -> None:
-        """Send a signal."""
-
-    def pause(self, role: str, seconds: float) -> None:
-        """Stop it; it goes on by itself after `seconds`."""
-
-    def resume(self) -> None:
-        """Let all that are still paused go on."""
-
-    def proxy(self, command: Mapping[str, Any]) -> bool:
-        """Tell the proxy; False while it is not there."""
+# The launcher has a real disk, and the simulator another.
 
 
 class SmallDisk:
@@ -201,6 +182,8 @@ class RunChaos:
 
     Args:
         folder: the run folder.
+        find: returns the process of a role, such as "learner 0", while it takes part in the run.
+        tell_proxy: gives the proxy a command, and returns False while that is away.
         say: shows the user a line.
         disk: a `SmallDisk` under the syncer's checkpoints, or the simulator's; needed by full_disk
             only.
@@ -212,13 +195,15 @@ class RunChaos:
         self,
         plan: FaultPlan,
         folder: Path,
-        processes: Processes,
+        find: Callable[[str], Process | None],
+        tell_proxy: Callable[[Mapping[str, Any]], bool],
         say: Callable[[str], None],
         disk: Any,
         clock: Callable[[], float | None],
         wall: Callable[[], float] = time.time,
     ) -> None:
-        self._plan, self._folder, self._processes = plan, folder, processes
+        self._plan, self._folder, self._find, self._tell_proxy = plan, folder, find, tell_proxy
+        self._paused: list[Process] = []
         self._say, self._disk, self._clock, self._wall = say, disk, clock, wall
         self._now_s = 0.0  # of the run's clock, at the last look
         self._full_until_s: float | None = None  # the disk is
@@ -272,7 +257,8 @@ class RunChaos:
 
     def release(self) -> None:
         """The processes are about to be ended: nothing stays stopped or full."""
-        self._processes.resume()
+        while self._paused:
+            self._paused.pop(0).resume()
         if self._full_until_s is not None:
             self._free_disk()
 
@@ -362,14 +348,14 @@ class RunChaos:
         """Carry it out; False where that is not possible now."""
         by = KINDS[fault.kind].by
         if by == BY_PROXY:
-            if not self._processes.proxy(proxy_command(fault)):
+            if not self._tell_proxy(proxy_command(fault)):
                 return False
             self._note(fault, self._now_s)
         elif fault.kind == "full_disk":
             self._note(fault, self._now_s)
             self._full_until_s = self._now_s + fault.options["seconds"]
             self._disk.fill()
-        elif self._processes.pid(fault.role) is None:
+        elif (process := self._find(fault.role)) is None:
             return False
         elif by == BY_LEARNER:
             self._ordered.add(fault.number)
@@ -377,10 +363,11 @@ class RunChaos:
             append(self._folder / "learners" / fault.target / ORDERS, order)
         elif fault.kind == "pause":
             self._note(fault, self._now_s)
-            self._processes.pause(fault.role, fault.options["seconds"])
+            self._paused.append(process)
+            process.pause(fault.options["seconds"])
         else:
             self._note(fault, self._now_s)
-            self._processes.signal(fault.role, signal.SIGKILL)
+            process.kill()
         return True
 
     def _note(self, fault: Fault, fired_s: float, step: int | None = None) -> None:

@@ -78,7 +78,7 @@ def main(argv: list[str]) -> int:
             if not has_printed_url and _answers(arguments.host, arguments.port):
                 print(_opening(f"http://{arguments.host}:{arguments.port}", shown), flush=True)
                 has_printed_url = True
-        end_all([[child]], END_S, END_S)
+        end_all([child], END_S)
     if not interrupt.requested:
         print(f"{child.description()}:\n{child.tail()}", file=sys.stderr)
     return 0 if interrupt.requested else 1

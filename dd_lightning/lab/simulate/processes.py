@@ -20,7 +20,7 @@ from torch import Tensor
 
 from dd_lightning.experiment.running.roles import syncer_role
 from dd_lightning.experiment.training.evaluator import Evaluator
-from dd_lightning.host.processes import Child
+from dd_lightning.host.processes import Process
 from dd_lightning.lab.simulate.network import VirtualNetwork, VirtualSyncerChannel
 from dd_lightning.lab.simulate.shards import FirstChannel, FurtherChannel, Rack, VirtualLink
 from dd_lightning.lab.simulate.time import SYNCER_NEXT, Actor, RandomState
@@ -41,7 +41,7 @@ IDLE_S = 20.0  # the run of a large model lasts hours, in which polling would co
 LOOK_S = 0.05  # of virtual time: how often one actor looks whether the other has ended
 
 
-class VirtualProcess(Child):
+class VirtualProcess(Process):
     """One life of a process, which begins at once. Subclasses say how it ends.
 
     `pid` is a number that only its role's lives are told apart by.
@@ -60,18 +60,6 @@ class VirtualProcess(Child):
     @log.setter
     def log(self, _: object) -> None:
         """Ignore the module's `log` method, which Lightning gives to each of its callbacks."""
-
-    def bytes_moved(self) -> tuple[int, int]:
-        """None that the kernel would know of."""
-        return 0, 0
-
-    def renice(self) -> bool:
-        """It was never nice."""
-        return True
-
-    def said(self, key: str) -> dict[str, Any] | None:
-        """Nothing: it has no standard output."""
-        return None
 
     def reason(self) -> str:
         """Its error, in one line; "" without one."""
@@ -114,49 +102,6 @@ class VirtualEvaluator:
         if self._evaluator is None:
             self._evaluator = Evaluator(self._values, self._folder)
         return self._evaluator
-
-
-class VirtualChildren:
-    """The run's processes by role, as `chaos.injector` asks for them.
-
-    Args:
-        find: the running process of "syncer" or "learner 0" that has joined, else None.
-        network: takes the commands that a real proxy takes.
-    """
-
-    def __init__(
-        self, find: Callable[[str], Any], network: Callable[[Mapping[str, Any]], None]
-    ) -> None:
-        self._find, self._network = find, network
-        self._paused: list[Any] = []
-
-    def pid(self, role: str) -> int | None:
-        """None while it is not there."""
-        found = self._find(role)
-        return None if found is None or found.exit_code() is not None else found.pid
-
-    def signal(self, role: str, number: int) -> None:
-        """SIGKILL; the plans know no other."""
-        assert number == signal.SIGKILL, f"no plan sends signal {number}"
-        if (found := self._find(role)) is not None:
-            found.kill()
-
-    def pause(self, role: str, seconds: float) -> None:
-        """Stop a learner for so long."""
-        learner = self._find(role)
-        self._paused.append(learner)
-        learner.pause(seconds)
-
-    def resume(self) -> None:
-        """Whoever is paused goes on."""
-        for learner in self._paused:
-            learner.resume()
-        self._paused.clear()
-
-    def proxy(self, command: Mapping[str, Any]) -> bool:
-        """A fault of a path begins."""
-        self._network(command)
-        return True
 
 
 class VirtualDisk(Disk):

@@ -1,39 +1,37 @@
 """`mode=simulate`: one experiment in virtual time, in one process, with the real run's parts.
 
-Nothing of the protocol, of supervision or of chaos is decided here: `SimulatedRun` plays the
-launcher's own `Run` on a `VirtualHost`, whose processes, clock, network and disk are virtual. Step
-durations come from `simulate.*`, links from `network`. The same seed gives the same run.
+Nothing of the protocol, of supervision or of chaos is decided here: `SimulatedRun` is the real
+`Run` at a `VirtualPlace`, whose processes, clock, network and disk are virtual. Step durations come
+from `simulate.*`, links from `network`. The same seed gives the same run.
 """
 
 from __future__ import annotations
 
-import functools
 import logging
 import time as real_time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import lightning.pytorch as pl
 from msgspec.structs import replace
 
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.running.course import Outcome, Run
+from dd_lightning.experiment.running.course import Place, Run
+from dd_lightning.experiment.running.jobs import RunJobs
 from dd_lightning.experiment.running.roles import SYNCER, learner_role, syncer_index, syncer_role
-from dd_lightning.experiment.running.supervisor import SupervisedProcesses, Supervisor
 from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.simulated import JOIN, Move, StepTimes
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.evaluator import INITIAL
 from dd_lightning.experiment.training.task import prepare_task
-from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.lab.chaos.injector import RunChaos
 from dd_lightning.lab.report.page import report_run
 from dd_lightning.lab.simulate.curve_points import CurvePoints
 from dd_lightning.lab.simulate.learner import VirtualLearner
 from dd_lightning.lab.simulate.network import VirtualNetwork
 from dd_lightning.lab.simulate.processes import (
-    VirtualChildren,
     VirtualDisk,
     VirtualEvaluator,
     VirtualFurtherSyncer,
@@ -44,7 +42,6 @@ from dd_lightning.lab.simulate.shards import Rack
 from dd_lightning.lab.simulate.stand_in import StandIn
 from dd_lightning.lab.simulate.start_barrier import StartBarrier
 from dd_lightning.lab.simulate.time import VirtualTime, open_gpu
-from dd_lightning.records.tape import TAPE
 from dd_lightning.syncer.best import kept_if_best
 from dd_lightning.syncer.folder import list_checkpoints
 from dd_lightning.syncer.machine import free_cores
@@ -57,8 +54,8 @@ MOVE_POLL_S = 0.1  # of virtual time: how often a learner that is away is looked
 END_REAL_S = 1.5  # of real time, for each of two stages: an interrupted run ends within 5 s
 
 
-class SimulatedRun:
-    """Plays one run; the arguments and the outcome are those of the launcher's `Run`.
+class SimulatedRun(Run):
+    """Plays one run in virtual time.
 
     Raises:
         ValueError: a setting is given that has no simulation.
@@ -78,24 +75,21 @@ class SimulatedRun:
                 "simulated run is repeated exactly by its seed instead."
             )
         open_gpu(settings.experiment.trainer.get("accelerator"))
-        self._host = VirtualHost(settings, folder, view, draw)
-        prepare = functools.partial(prepare_task, settings.values, data, folder)
-        self._run = Run(settings, folder, prepare, view, self._host, report_run if draw else None)
-        self.time = self._host.time
-
-    def execute(self) -> Outcome:
-        """Run to the end, whatever it is."""
         for name in ("lightning.pytorch.utilities.rank_zero", "lightning.fabric.utilities.seed"):
             logging.getLogger(name).setLevel(logging.WARNING)
-        return self._run.execute()
+        place = VirtualPlace(settings, folder, data, view, draw)
+        super().__init__(place, view, report_run if draw else None)
+        self.time = place.time
 
 
-class VirtualHost:
-    """Where the processes of a simulated run live; as the launcher's `Host`."""
+class VirtualPlace(Place):
+    """Has the processes of a simulated run."""
 
-    def __init__(self, settings: Settings, folder: Path, view: View, draw: bool = False) -> None:
-        self._settings, self._folder, self._say = settings, folder, view.say
-        self.time, self.interrupt = VirtualTime(), Interrupt()
+    def __init__(
+        self, settings: Settings, folder: Path, data: pl.LightningDataModule, view: View, draw: bool
+    ) -> None:
+        super().__init__(settings, folder, view.say)
+        self.time, self._data = VirtualTime(), data
         schedule = settings.experiment.joins_and_leaves()
         self._first, self._moves = schedule.first, list(schedule.moves)  # those still to come
         self._evaluator = VirtualEvaluator(settings.values, folder)
@@ -117,29 +111,41 @@ class VirtualHost:
         self._step_times = StepTimes.of_settings(settings.experiment.simulate)
         self._durations: dict[int, Iterator[float]] = {}  # of steps, by learner
         self._lives: Counter[str] = Counter()  # by role
-        supervisor = Supervisor(settings.max_restarts, settings.restart_after_s)
-        self.processes = SupervisedProcesses(
-            self._start_process, supervisor, folder / TAPE, view.say, clock
+        self.jobs = RunJobs(settings, folder, self._start_process, view.say, clock)
+        self.faults = RunChaos(
+            settings.faults,
+            folder,
+            self.jobs.joined,
+            self._control,
+            view.say,
+            self._disk,
+            clock,
+            clock,
         )
-        children = VirtualChildren(self.processes.joined, self._network.control)
-        self.chaos = RunChaos(settings.faults, folder, children, view.say, self._disk, clock, clock)
 
-    def _start_process(self, role: str, again: bool, nice: int) -> VirtualProcess:
-        """As the launcher's `ProcessStarter` does."""
+    def prepare(self) -> None:
+        prepare_task(self.settings.values, self._data, self.folder)
+
+    def _control(self, command: Mapping[str, Any]) -> bool:
+        """Begin a fault of a path, as the proxy of a real run does."""
+        self._network.control(command)
+        return True
+
+    def _start_process(self, role: str, again: bool) -> VirtualProcess:
         self._lives[role] += 1
-        life, seed = self._lives[role], self._settings.experiment.seed
+        life, seed = self._lives[role], self.settings.experiment.seed
         if (number := syncer_index(role)) is not None:
             return self._start_syncer(number, life, again)
         index = int(role.removeprefix(learner_role("")))
         durations = self._durations.setdefault(index, self._step_times.of(index, seed))
         return VirtualLearner(
-            index, life, self._settings, self._folder, self._network, durations, self._barrier
+            index, life, self.settings, self.folder, self._network, durations, self._barrier
         )
 
     def _start_syncer(self, index: int, life: int, again: bool) -> VirtualSyncer:
-        experiment = self._settings.experiment
+        experiment = self.settings.experiment
         run_id = f"simulated-{experiment.seed}"
-        config = replace(self._settings.syncer, proxied=False, run_id=run_id)
+        config = replace(self.settings.syncer, proxied=False, run_id=run_id)
         if parameters := self._given.parameters:
             cores = free_cores(config, self._given.syncer_cores)
             config = replace(config, stands_for=parameters, free_cores=cores)
@@ -147,27 +153,23 @@ class VirtualHost:
             config = replace(config, shard=f"{index}/{experiment.syncers}")
         settings = SyncerSettings(
             listen="virtual",
-            run_dir=part_folder(self._folder, index, experiment.syncers) if index else self._folder,
+            run_dir=part_folder(self.folder, index, experiment.syncers) if index else self.folder,
             resume=again,
             config=config,
-            loggers=self._settings.loggers,
+            loggers=self.settings.loggers,
         )
         kind = VirtualFurtherSyncer if index else VirtualSyncer
         return kind(settings, life, self._network, self._disk, self._rack)
 
-    def clock(self) -> float:
-        """Seconds of virtual time."""
-        return self.time.now
-
     def sleep(self, seconds: float) -> None:
         """Play what happens in so many seconds of virtual time."""
         self.time.play(self.time.now + seconds, lambda: self.interrupt.requested)
-        syncer = self.processes.children.get(SYNCER)
+        syncer = self.jobs.running.get(SYNCER)
         if not isinstance(syncer, VirtualSyncer) or syncer.ended:
             return
         further = self._rack.further.values() if self._rack is not None else ()
         others = [module for channel in further if (module := channel.syncer.module) is not None]
-        if len(others) < self._settings.experiment.syncers - 1:
+        if len(others) < self.settings.experiment.syncers - 1:
             return  # a part of the model is away
         if point := self._points.due(*syncer.run.position, self.time.now):
             self._evaluator.evaluate(
@@ -177,11 +179,10 @@ class VirtualHost:
 
     def start(self) -> None:
         """The syncer and the first learners begin now; the others are planned."""
-        self.chaos.begin()
-        for index in reversed(range(self._settings.experiment.syncers)):
-            self.processes.start(syncer_role(index))
+        for index in reversed(range(self.settings.experiment.syncers)):
+            self.jobs.start_role(syncer_role(index))
         for learner in self._first:
-            self.processes.start(learner_role(learner))
+            self.jobs.start_role(learner_role(learner))
         for move in self._moves:
             self.time.at(move.at_s, lambda move=move: self._move(move))
         self._evaluate_regularly()
@@ -197,7 +198,7 @@ class VirtualHost:
     def end(self) -> list[str]:
         """Learners leave, then the syncer ends, as on SIGTERM; who takes long is killed."""
         for move in self._moves:
-            self._say(
+            self.say(
                 f"warning: simulate.{move.what}s.{move.learner} has no effect: the run was over "
                 f"before {move.at_s:g} s"
             )
@@ -207,7 +208,7 @@ class VirtualHost:
         return []
 
     def _end_stage(self, belongs: Callable[[str], bool]) -> None:
-        stage = [child for role, child in self.processes.children.items() if belongs(role)]
+        stage = [child for role, child in self.jobs.running.items() if belongs(role)]
         for child in stage:
             child.terminate()
         until = real_time.monotonic() + END_REAL_S
@@ -215,19 +216,19 @@ class VirtualHost:
             self.time.play(self.time.now + END_STAGE_S, lambda: real_time.monotonic() > until)
         for child in stage:
             if child.exit_code() is None:
-                self._say(f"{child.name} did not end within {END_REAL_S:g} s and was killed")
+                self.say(f"{child.name} did not end within {END_REAL_S:g} s and was killed")
                 child.kill()
 
     def _move(self, move: Move) -> None:
         """A learner joins or is told to leave; one that is away leaves once it is back."""
         role = learner_role(move.learner)
-        child = self.processes.children.get(role)
-        is_over = SYNCER not in self.processes.children and SYNCER not in self.processes.waiting
+        child = self.jobs.running.get(role)
+        is_over = SYNCER not in self.jobs.running and SYNCER not in self.jobs.waiting
         if is_over or move not in self._moves:
             return
-        if move.what == JOIN and child is None and role not in self.processes.waiting:
-            self.processes.start(role)
-        elif move.what != JOIN and child is not None and self.processes.joined(role) is child:
+        if move.what == JOIN and child is None and role not in self.jobs.waiting:
+            self.jobs.start_role(role)
+        elif move.what != JOIN and child is not None and self.jobs.joined(role) is child:
             child.terminate()
         else:
             self.time.at(self.time.now + MOVE_POLL_S, lambda: self._move(move))
@@ -239,11 +240,11 @@ class VirtualHost:
             self._evaluate()
             self._evaluate_regularly()
 
-        self.time.at(self.time.now + self._settings.experiment.evaluate.every_s, evaluate)
+        self.time.at(self.time.now + self.settings.experiment.evaluate.every_s, evaluate)
 
     def _evaluate(self, final: bool = False) -> None:
         """Evaluate the newest checkpoint, and version 0 before any other."""
-        found = list_checkpoints(self._folder / "syncer")
+        found = list_checkpoints(self.folder / "syncer")
         if not found:
             return
         newest, oldest = found[0], found[-1]
@@ -254,6 +255,6 @@ class VirtualHost:
 
     def _evaluate_file(self, file: Path, initial: bool = False, final: bool = False) -> None:
         theta = put_together([read_checkpoint(file)])
-        with kept_if_best(self._folder, file):
+        with kept_if_best(self.folder, file):
             self._evaluator.evaluate(theta.whole, file.name, initial, final, extra=theta.extra)
         self._evaluated = file

@@ -1,65 +1,24 @@
-"""What a cluster's engine is told of a run, and what it does for it."""
+"""What a cluster's scheduler (its "engine") is told of a run, and what it does for that run."""
 
 from __future__ import annotations
 
-import re
+import math
 import sys
-from collections.abc import Collection, Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from dd_lightning.errors import ExitCode
 from dd_lightning.experiment.run_files import CONFIG, KEYS
-from dd_lightning.experiment.running.roles import SYNCER
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.launch.jobs.learner_command import learner_command, learner_identity
 from dd_lightning.launch.jobs.syncers import syncer_arguments
 from dd_lightning.transport.keys import LEARNER
 
-JOBS = "jobs"  # folder of the run: each job but the head's has a file for its last exit code
-
-
-def ended_jobs(folder: Path, learners: Collection[str]) -> list[int] | None:
-    """Exit codes of the jobs of these learners, and of any that came besides; None while one of
-    them may still start or go on."""
-    files = {learner_job(folder, learner) for learner in learners}
-    files.update(_job_files(folder, LEARNER))
-    said = [file.read_text().strip() if file.exists() else "" for file in files]
-    return [int(code) for code in said] if all(said) else None
-
-
-def failed_jobs(folder: Path) -> dict[str, int]:
-    """Exit codes of the learners whose jobs have failed for good, by their ids."""
-    said = {file.name: file.read_text().strip() for file in _job_files(folder, LEARNER)}
-    codes = {name.removeprefix(f"{LEARNER}-"): int(code) for name, code in said.items() if code}
-    return {
-        one: code
-        for one, code in codes.items()
-        if code not in (ExitCode.FINISHED, ExitCode.INTERRUPTED)
-    }
-
-
-def forget_jobs(folder: Path) -> None:
-    """Remove the exit codes of an earlier start."""
-    for file in (*_job_files(folder, LEARNER), *_job_files(folder, SYNCER)):
-        file.unlink(missing_ok=True)
-
-
-def _job_files(folder: Path, kind: str) -> list[Path]:
-    """Return the files with an exit code or none yet. The folder may have the user's files too."""
-    files = filter(Path.is_file, (folder / JOBS).glob(f"{kind}-*"))
-    return [file for file in files if re.fullmatch(rb"(-?\d{1,3})?\s*", file.read_bytes())]
-
-
-def learner_job(folder: Path, learner: str) -> Path:
-    """The file of a learner's job, which is empty until that has ended for good."""
-    return folder / JOBS / f"{LEARNER}-{learner}"
-
-
-def syncer_job(folder: Path, index: int) -> Path:
-    """The same file for the job of a syncer after the first."""
-    return folder / JOBS / f"{SYNCER}-{index}"
+ASK_S = 2.0  # the shortest pause between two questions to an engine
+MOST_ASK_S = 60.0
+ENDED = "ended"
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +42,7 @@ class RunProcesses:
 
     @classmethod
     def of_experiment(cls, settings: Settings, folder: Path) -> RunProcesses:
-        """Of an experiment that `write_configs` has written there."""
+        """Return the commands of the run that `write_configs` has written into this folder."""
         head = (sys.executable, "-m", "dd_lightning.launch.clusters.head", str(folder))
         command, environment = learner_command(settings.experiment, folder / CONFIG)
         # the syncers' jobs may be queued, or may fetch and load their checkpoints for long
@@ -99,7 +58,7 @@ class RunProcesses:
         return cls(folder, head, command, environment, settings.launcher.keys, syncers)
 
     def learner_environment(self, learner: str) -> dict[str, str]:
-        """What makes any process that trains with our strategy this learner of the run.
+        """Return the variables that make a process this learner of the run.
 
         Args:
             learner: its id, a number, or how a script of the engine writes it, as "$ID".
@@ -115,13 +74,13 @@ class NoAnswer(RuntimeError):
 
 
 class Engine(Protocol):
-    """Places the jobs of the run in one folder, and starts again what dies."""
+    """Places the jobs of the run in one folder, and places anew those that lose their nodes."""
 
     def submit(self, settings: Settings, processes: RunProcesses) -> None:
-        """Hand over the run. Raises ValueError where the engine refuses it, and says why."""
+        """Hand over the run. Raises SettingError with the reason if the engine refuses it."""
 
     def states(self) -> dict[str, str]:
-        """In words, by role ("syncer", "learner 0"): the jobs that the engine has now.
+        """Return the state of each job that the engine has now, in words and by role.
 
         Raises:
             NoAnswer: that is not known.
@@ -131,4 +90,49 @@ class Engine(Protocol):
         """End all jobs of the run. Raises NoAnswer."""
 
     def log(self, role: str) -> Path:
-        """The file with what a role's job has printed."""
+        """Return the file with what a role's job has printed."""
+
+
+class JobStates:
+    """What an engine has last said of a run's jobs.
+
+    A scheduler's controller serves a whole cluster, and must not be polled. So the pauses between
+    two questions double while nothing changes.
+
+    Attributes:
+        known: the states by role, or None until the first answer.
+    """
+
+    def __init__(self, engine: Engine, clock: Callable[[], float] = time.monotonic) -> None:
+        self.known: dict[str, str] | None = None
+        self._engine = engine
+        self._clock = clock
+        self._asked_s = -math.inf
+        self._pause_s = ASK_S
+
+    def expect_news(self) -> None:
+        """Begin again with the shortest pause."""
+        self._pause_s = ASK_S
+
+    def changes(self) -> dict[str, str] | None:
+        """Ask, and return the states that have changed, or None if no question is due.
+
+        A job that the engine no longer has is `ENDED`. Raises NoAnswer.
+        """
+        if self._clock() < self._asked_s + self._pause_s:
+            return None
+        self._pause_s = min(2 * self._pause_s, MOST_ASK_S)
+        before = self.known or {}
+        try:
+            self.known = self._engine.states()
+        finally:
+            self._asked_s = self._clock()
+        states = sorted((dict.fromkeys(before, ENDED) | self.known).items())
+        changed = {role: state for role, state in states if state != before.get(role)}
+        if changed:
+            self.expect_news()
+        return changed
+
+    def has_ended(self, role: str) -> bool:
+        """Return whether the engine is known to have no job of this role."""
+        return self.known is not None and role not in self.known

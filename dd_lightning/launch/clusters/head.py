@@ -1,101 +1,100 @@
-"""Main of the syncer's job on a cluster: the syncer and all that belongs to the run as a whole.
+"""The program of the syncer's job on a cluster: `python -m dd_lightning.launch.clusters.head RUN`.
 
-`python -m dd_lightning.launch.clusters.head RUN` plays the run of that folder with syncer and
-evaluator as processes of this machine, and writes summary and report at its end. The learners are
-jobs of their own, which find the syncer by the folder. Started again, it goes on from the last
-checkpoint. Of several syncers this job has the first; the others are jobs of their own too.
-
-Exit codes: 0; 1: the run failed; 2: a wrong setting; 130: the run was ended; 75: this start was
-(SIGTERM), and the run is to go on with another one.
+It plays the run of that folder with the first syncer and the evaluator as its own processes, and
+writes the summary and the report. Learners and further syncers are jobs of their own, which find it
+through the folder. When it is started again, it goes on from the last checkpoint.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
-import signal
 import sys
-from functools import cached_property
 from pathlib import Path
 
-import yaml
-
 from dd_lightning.errors import ExitCode, report_error
-from dd_lightning.experiment.run_files import CONFIG
-from dd_lightning.experiment.running.course import Run
+from dd_lightning.experiment.run_files import CONFIG, KEYS
+from dd_lightning.experiment.running.restarts import IN_ORDER
+from dd_lightning.experiment.running.roles import learner_role, syncer_role
 from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.launcher import LAST
 from dd_lightning.experiment.settings.tree import check_settings
-from dd_lightning.host.processes import leave_at_once
 from dd_lightning.host.users import writing_privately
-from dd_lightning.lab.report.page import report_run
-from dd_lightning.launch.clusters.engine import ended_jobs
-from dd_lightning.launch.clusters.other_syncers import OtherSyncers
-from dd_lightning.launch.local import LocalHost
+from dd_lightning.host.waiting import wait_until
+from dd_lightning.launch.clusters.exit_codes import exit_codes, failed_jobs
+from dd_lightning.launch.local import LocalPlace
 from dd_lightning.launch.sweep import read_run, read_status
 from dd_lightning.records.tape import TAPE
-from dd_lightning.scheduler import is_started_again
 from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.transport.addresses import locate, part_folder
+from dd_lightning.transport.keys import OPERATOR, key_file, load_dial_keys
+from dd_lightning.transport.learner_channel import OperatorChannel
+from dd_lightning.transport.rendezvous import lookup
+
+ASK_S = 5.0  # the timeout of a request to a further syncer
+ASK_EVERY_S = 0.5
+END_S = 10.0  # the wait for their end, which is short since they have nothing to save
 
 
 def main(folder: Path) -> int:
-    """Play the run, or the rest of it."""
+    """Play the run, or the rest of it, and return an `ExitCode`."""
     mask_output()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     if read_status(folder) == "finished":
         return ExitCode.FINISHED  # started again after its end
     try:
-        if (folder / TAPE).exists():
-            values = read_run(folder, LAST)
-        else:
-            values = yaml.safe_load((folder / CONFIG).read_text())
+        has_begun = (folder / TAPE).exists()
+        values = read_run(folder, LAST) if has_begun else read_stored(folder / CONFIG)
         mask_output(values)
-        settings = check_settings(values)
-    except ValueError as error:
+        view = View(folder)
+        outcome = HeadPlace(check_settings(values), folder, view.say).run(view)
+    except ValueError as error:  # also of the task, which this machine checks again
         return report_error(error)
-    view = View(folder)
-    host = HeadHost(settings, folder, view.say)
-    try:
-        outcome = Run(settings, folder, host.prepare, view, host, report_run).execute()
-        return ExitCode[outcome.status.upper()]
-    except ValueError as error:  # of the task, which this machine checks again
-        return report_error(error)
+    return ExitCode[outcome.status.upper()]
 
 
-class HeadHost(LocalHost):
-    """Syncer and evaluator here, the learners where the cluster's scheduler starts them."""
+class HeadPlace(LocalPlace):
+    """Has the first syncer and the evaluator, and follows the other jobs by their exit codes."""
 
-    RETURNS = True  # after SIGTERM, unless DD_RETURNS says otherwise
-
-    @cached_property
-    def _others(self) -> OtherSyncers:
-        return OtherSyncers(self._settings, self._folder)
-
-    def start(self) -> None:
-        """Start the processes of this job, and from then on watch the other syncers' jobs."""
-        if self._settings.launcher.is_cluster:
-            self.sleep = self._others.watch
-        super().start()
+    def sleep(self, seconds: float) -> None:
+        """Raises OSError if a further syncer has failed for good."""
+        for role, code in failed_jobs(self.folder, "syncer").items():
+            raise OSError(
+                f"{role} has ended with exit code {code} before its part of the model was "
+                "finished; see its log"
+            )
+        super().sleep(seconds)
 
     def expects_learners(self) -> bool:
-        """Until all of their jobs have ended for good. Raises OSError where all have failed."""
-        codes = ended_jobs(self._folder, self._settings.learner_ids)
-        if codes is not None and not {ExitCode.FINISHED, ExitCode.INTERRUPTED} & {*codes}:
+        """Expect them until all their jobs have ended. Raises OSError if all have failed."""
+        planned = dict.fromkeys(map(learner_role, self.settings.learner_ids))
+        codes = list((planned | exit_codes(self.folder, "learner")).values())
+        if None not in codes and set(codes).isdisjoint(IN_ORDER):
             raise OSError(f"every learner has failed, with exit codes {codes}; see their logs")
-        return codes is None
+        return None in codes
 
     def end(self) -> list[str]:
-        """At SIGTERM the scheduler takes this machine away: the run goes on, unless cancelled."""
-        if self.interrupt.signal != signal.SIGTERM or not is_started_again(default=self.RETURNS):
-            problems = super().end()
-            self._others.end()
-            return problems
-        children = self.processes.children
-        for syncer in self.processes.syncers():
-            syncer.ends_by = signal.SIGTERM
-        for problem in self._end_in_stages([list(children.values())]):
-            self._say(problem)
-        self._say("told to go: the run goes on with the next start of this job")
-        leave_at_once(ExitCode.MOVED)
+        self.leave_if_evicted(is_default=True)
+        problems = super().end()
+        wait_until(self._stop_other_syncers, END_S, ASK_EVERY_S)  # the engine cancels slower ones
+        return problems
+
+    def _stop_other_syncers(self) -> bool:
+        """Stop those that have missed the first one's last message. Return whether none is left."""
+        count = self.settings.experiment.syncers
+        codes = exit_codes(self.folder, "syncer")
+        left = [index for index in range(1, count) if codes.get(syncer_role(index)) is None]
+        key = key_file(self.folder / KEYS, OPERATOR, OPERATOR)
+        for index in left:
+            keys = load_dial_keys(key) if key.exists() else None
+            with contextlib.suppress(OSError):  # it is queued, or has just ended
+                address = locate(str(part_folder(self.folder, index, count)))
+                endpoint = lookup(str(address), ASK_S)
+                channel = OperatorChannel(endpoint, connect_timeout_s=ASK_S, keys=keys)
+                with contextlib.closing(channel):
+                    channel.ask("stop", ASK_S)
+        return not left
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Runs one of a run's processes as a Ray task, and restarts it until it has ended for good.
+"""The supervisor's backend inside a Ray task, which runs one of a run's jobs to its end.
 
 A crash is started again in place, and given up in a crash loop. A process that was evicted, or
 whose node is lost, is placed anew by Ray, and that is not counted.
@@ -9,12 +9,11 @@ from __future__ import annotations
 import shlex
 import signal
 import socket
-import time
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import ray
 from ray import exceptions
@@ -22,10 +21,12 @@ from ray.util.placement_group import get_placement_group, placement_group, remov
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from dd_lightning.errors import ExitCode
-from dd_lightning.experiment.running.restarts import RESTART, Restarts
+from dd_lightning.experiment.running.restarts import HAND_BACK, Decision, Restarts
+from dd_lightning.experiment.running.supervisor import Job, Supervisor
 from dd_lightning.files import write_atomically
 from dd_lightning.host.ending import MOST_LEAVE_S, end_learners
-from dd_lightning.host.processes import Child, scrubbed_environment
+from dd_lightning.host.processes import Child, Process, scrubbed_environment
+from dd_lightning.scheduler import RETURNS
 
 EVICTED = (ExitCode.MOVED, -signal.SIGTERM)
 LOST = (  # how Ray tells of a task whose node or worker is gone
@@ -36,7 +37,6 @@ LOST = (  # how Ray tells of a task whose node or worker is gone
     exceptions.TaskPlacementGroupRemoved,
     exceptions.OutOfMemoryError,
 )
-WAIT_S = 1.0
 TORCHRUN = ("-m", "dd_lightning.launch.clusters.node_ranks")  # starts the ranks of one node
 
 
@@ -90,13 +90,12 @@ class Nodes:
         remove_placement_group(group)
 
 
-@dataclass(frozen=True, slots=True)
-class Job:
-    """A process for a worker of Ray. It ends with that worker, however the worker ends.
+@dataclass
+class RayJob(Job[Process]):
+    """A command for a worker of Ray. Its process ends with that worker, however the worker ends.
 
     Args:
-        pause_s, max_restarts: the arguments of `Restarts`.
-        ended: the file that gets its last exit code.
+        code_file: gets its last exit code.
         nodes: the job's nodes, if it has several.
     """
 
@@ -105,99 +104,114 @@ class Job:
     log: Path
     threads: int
     setup: str
+    restarts: Restarts
     environment: Mapping[str, str] = field(default_factory=dict)
-    ended: Path | None = None
-    pause_s: float = 1.0
+    code_file: Path | None = None
     nodes: Nodes | None = None
-    max_restarts: int | Literal["auto"] = "auto"
 
     def run(self) -> int:
-        """Run the process, restart it after crashes, and return its last exit code.
+        """Be the Ray task, and return the last exit code. Raises ProcessDied to be placed anew.
 
-        Raises ProcessDied if Ray must place the process anew.
+        Ray cancels a task with KeyboardInterrupt, on which the supervisor lets the process save.
         """
-        if self.ended is not None:
-            write_atomically(self.ended, "")
-        restarts = Restarts(self.max_restarts, self.pause_s)
-        while True:
-            code, seconds = self.start() if self.nodes is None else self._start_on(self.nodes)
-            if code in EVICTED:
-                raise ProcessDied(f"{self.name} was evicted from {socket.gethostname()}")
-            decision = restarts.after_seconds(code, seconds)
-            if decision.what != RESTART:
-                break
-            time.sleep(decision.pause_s)
-        if self.ended is not None:
-            write_atomically(self.ended, str(code))
-        return code
+        if self.code_file is not None:
+            write_atomically(self.code_file, "")
+        decision = Supervisor().supervise(self)
+        if decision.what == HAND_BACK:
+            raise ProcessDied(f"{self.name} {decision.why}")
+        if self.code_file is not None:
+            write_atomically(self.code_file, f"{decision.code:d}")
+        return decision.code
 
-    def start(self) -> tuple[int, float]:
-        """Run the process once on this node, and return its exit code and its seconds."""
-        # Ray starts its workers with SIGINT blocked, and children inherit that
+    def start(self) -> Process:
+        if self.nodes is not None:
+            return NodeGroup(self, self.nodes)
+        # Ray starts its workers with SIGINT blocked, and children inherit that.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         shell = ("bash", "-c", f"{self.setup}\nexec {shlex.join(self.command)}")
-        variables = {**self.environment, "DD_RETURNS": "true"}  # Ray starts it again
-        began_s = time.monotonic()
-        child = Child(self.name, shell, self.log, scrubbed_environment(self.threads, variables))
-        try:
-            while (code := child.wait(WAIT_S)) is None:
-                pass
-        finally:  # Ray raises KeyboardInterrupt in a task that is cancelled
-            end_learners([child], self._log)
-        return code, time.monotonic() - began_s
+        variables = {**self.environment, RETURNS: "true"}  # Ray starts it again
+        return Child(self.name, shell, self.log, scrubbed_environment(self.threads, variables))
+
+    def end(self, process: Process) -> None:
+        if isinstance(process, NodeGroup):
+            process.end()
+        else:
+            end_learners([process], self._log)
+
+    def judge(self, process: Process, code: int, seconds: float) -> Decision:
+        if code in EVICTED:
+            why = f"was evicted from {socket.gethostname()}"
+            return Decision(HAND_BACK, "has lost a node" if self.nodes else why, code)
+        return self.restarts.after_seconds(code, seconds)
 
     def _log(self, line: str) -> None:
         with self.log.open("a") as file:
             print(line, file=file)
 
-    def _start_on(self, nodes: Nodes) -> tuple[int, float]:
-        """Run the process once on several nodes, and return the exit code and the seconds.
 
-        A failure on one node ends the processes on all nodes.
-        """
+class NodeGroup(Process):
+    """One start of a job on several nodes, with a task on each. It waits until Ray has the nodes.
+
+    It has ended when all tasks have finished, or as soon as one has not.
+    """
+
+    def __init__(self, job: RayJob, nodes: Nodes) -> None:
+        self._nodes = nodes
+        self._tasks: list[Any] = []  # that still run
+        self._code: int | None = None
         labels = nodes.options.get("label_selector")
-        selectors = {"bundle_label_selector": [labels] * nodes.count} if labels else {}
+        selectors: Any = {"bundle_label_selector": [labels] * nodes.count} if labels else {}
         bundles = [nodes.bundle(index) for index in range(nodes.count)]
         nodes.release()  # an earlier attempt of this task may have died with its node
-        group = placement_group(bundles, "STRICT_SPREAD", name=nodes.name, **selectors)
-
-        def on(index: int, function: Any) -> Any:
-            place = PlacementGroupSchedulingStrategy(group, index)
-            task_options = {
-                **nodes.options_of(index),
-                "max_retries": 0,
-                "scheduling_strategy": place,
-            }
-            return ray.remote(function).options(**task_options)
-
-        running: list[Any] = []
+        self._group = placement_group(bundles, "STRICT_SPREAD", name=nodes.name, **selectors)
         try:
-            ray.get(group.ready())
-            host, port = ray.get(on(0, _free_address).remote())
-            running = [
-                on(index, Job.start).remote(self._part(nodes, index, host, port))
-                for index in range(nodes.count)
-            ]
-            while True:
-                (done,), running = ray.wait(running)
-                code, seconds = ray.get(done)
-                if code != ExitCode.FINISHED or not running:
-                    return code, seconds
-        except KeyboardInterrupt:  # the parts are cancelled with this task, and are saving
-            ray.wait(running, num_returns=len(running), timeout=MOST_LEAVE_S)
+            ray.get(self._group.ready())
+            host, port = ray.get(self._submit(0, _free_address))
+            for index in range(nodes.count):
+                self._tasks.append(
+                    self._submit(index, RayJob.run, self._part(job, index, host, port))
+                )
+        except LOST:
+            self._code = ExitCode.MOVED
+        except BaseException:
+            self.end()
             raise
-        except LOST as error:
-            raise ProcessDied(f"{self.name} has lost a node: {error}") from None
-        finally:
-            remove_placement_group(group)  # ends the parts that are left
 
-    def _part(self, nodes: Nodes, index: int, host: str, port: int) -> Job:
-        """Return the job of one node, which runs the command under torchrun."""
+    def exit_code(self) -> int | None:
+        while self._code is None:
+            done, self._tasks = ray.wait(self._tasks, timeout=0)
+            if not done:
+                break
+            try:
+                code = ray.get(done[0])
+            except (ProcessDied, *LOST):
+                code = ExitCode.MOVED
+            if code != ExitCode.FINISHED or not self._tasks:
+                self._code = code
+        return self._code
+
+    def end(self) -> None:
+        """Give the nodes back, which ends the tasks that are left."""
+        try:
+            if self._code is None:  # they are cancelled with this task, and are saving
+                ray.wait(self._tasks, num_returns=len(self._tasks), timeout=MOST_LEAVE_S)
+        finally:
+            remove_placement_group(self._group)
+
+    def _submit(self, index: int, function: Any, *arguments: Any) -> Any:
+        place = PlacementGroupSchedulingStrategy(self._group, index)
+        options = {**self._nodes.options_of(index), "max_retries": 0, "scheduling_strategy": place}
+        return ray.remote(function).options(**options).remote(*arguments)
+
+    def _part(self, job: RayJob, index: int, host: str, port: int) -> RayJob:
+        """Return the job of one node, which runs the command once under torchrun."""
+        nodes = self._nodes
         ranks = ("--nnodes", nodes.count, "--node-rank", index, "--nproc-per-node", nodes.ranks)
         master = ("--master-addr", host, "--master-port", port)
-        command = (self.command[0], *TORCHRUN, *map(str, (*ranks, *master)), *self.command[1:])
-        log = self.log.with_suffix(f".{index}.log") if index else self.log
-        return replace(self, command=command, log=log)
+        command = (job.command[0], *TORCHRUN, *map(str, (*ranks, *master)), *job.command[1:])
+        log = job.log.with_suffix(f".{index}.log") if index else job.log
+        once = Restarts(0, 0.0)
+        return replace(job, command=command, log=log, restarts=once, code_file=None, nodes=None)
 
 
 def _free_address() -> tuple[str, int]:

@@ -17,12 +17,15 @@ import ray
 
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.job_sizes import with_learner_memory
+from dd_lightning.experiment.running.restarts import Restarts
 from dd_lightning.experiment.running.roles import SYNCER, learner_role, syncer_role
+from dd_lightning.experiment.settings.launcher import Launcher
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.host.cores import CORES
 from dd_lightning.host.ending import MOST_LEAVE_S
-from dd_lightning.launch.clusters.engine import JOBS, RunProcesses, learner_job, syncer_job
-from dd_lightning.launch.clusters.ray_jobs import Job, Nodes, ProcessDied
+from dd_lightning.launch.clusters.engine import RunProcesses
+from dd_lightning.launch.clusters.exit_codes import JOBS, code_file
+from dd_lightning.launch.clusters.ray_jobs import Nodes, ProcessDied, RayJob
 from dd_lightning.launch.clusters.syncer_job import syncer_options
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
 from dd_lightning.scheduler import DEVICES
@@ -30,17 +33,17 @@ from dd_lightning.scheduler import DEVICES
 log = logging.getLogger(__name__)
 FOLDER = "ray"  # of logs
 CANCEL_S = 10.0  # at most, for cancelled tasks to end
-# a lost node or worker is retried by Ray itself; `Job.run` says when else
+# a lost node or worker is retried by Ray itself; `RayJob.run` says when else
 RETRIES = {"max_retries": -1, "retry_exceptions": [ProcessDied]}
 
 
 def ranks_per_node(options: Mapping[str, Any], devices: int) -> int:
-    """One for each GPU that a task's options book; without any, `devices`."""
+    """Return a rank for each GPU that a task's options book, or else `devices`."""
     return math.ceil(options.get("num_gpus") or devices)
 
 
 class RayTasks:
-    """The jobs of one run; as an `Engine`."""
+    """The `Engine` that submits one run's jobs as Ray tasks."""
 
     def __init__(self, run: Path) -> None:
         self._run = run
@@ -48,7 +51,7 @@ class RayTasks:
         self._nodes: list[Nodes] = []
 
     def submit(self, settings: Settings, processes: RunProcesses) -> None:
-        """Ray waits until a node has what a task needs; an autoscaler adds one."""
+        """Submit the tasks. Ray waits until a node has what a task needs."""
         launcher = settings.launcher
         if not launcher.wait:
             raise SettingError(
@@ -61,23 +64,15 @@ class RayTasks:
             ray.init(log_to_driver=False)  # the cluster of RAY_ADDRESS, else one of this machine
         atexit.register(self.cancel)  # before Ray's own, which kills the tasks
 
-        def start(
-            role: str, command: Sequence[str], options: Mapping[str, Any], **more: Any
-        ) -> None:
-            more |= {"pause_s": launcher.restart_after_s, "max_restarts": launcher.max_restarts}
-            threads = launcher.threads_per_process
-            job = Job(role, command, self.log(role), threads, launcher.setup, **more)
-            task = ray.remote(Job.run).options(**{"name": role, **RETRIES, **options})
-            self._tasks[role] = task.remote(job)
-            if job.nodes is not None:
-                self._nodes.append(job.nodes)
+        if processes.head:
+            for index, command in {0: processes.head, **processes.syncers}.items():
+                options = syncer_options(settings, index)
+                granted = {CORES: str(math.ceil(options.get("num_cpus") or 1))}
+                self._submit(launcher, syncer_role(index), command, granted, options)
+        self._submit_learners(settings, processes)
 
-        syncers = {0: processes.head, **processes.syncers} if processes.head else {}
-        for index, command in syncers.items():
-            options = syncer_options(settings, index)
-            granted = {CORES: str(math.ceil(options.get("num_cpus") or 1))}
-            ended = syncer_job(self._run, index) if index else None
-            start(syncer_role(index), command, options, environment=granted, ended=ended)
+    def _submit_learners(self, settings: Settings, processes: RunProcesses) -> None:
+        launcher = settings.launcher
         given = dict(launcher.learner or {})
         count = int(given.pop("nodes", 1))
         if given.get("num_cpus") is None:
@@ -87,20 +82,42 @@ class RayTasks:
         first = with_learner_memory(settings, given, ranks, bool(booked), count)
         others = with_learner_memory(settings, given, ranks, bool(booked), count, is_first=False)
         for learner in settings.learner_ids:
-            start(
-                learner_role(learner),
-                processes.learner,
-                first if count == 1 else {"num_cpus": 0},  # then it only places its parts
-                environment=processes.learner_environment(learner) | booked,
-                ended=learner_job(self._run, learner),
-                nodes=None if count == 1 else Nodes(count, ranks, others, first=first),
+            environment = processes.learner_environment(learner) | booked
+            nodes = None if count == 1 else Nodes(count, ranks, others, first=first)
+            options = first if nodes is None else {"num_cpus": 0}  # it only places its parts
+            self._submit(
+                launcher, learner_role(learner), processes.learner, environment, options, nodes
             )
 
+    def _submit(
+        self,
+        launcher: Launcher,
+        role: str,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        options: Mapping[str, Any],
+        nodes: Nodes | None = None,
+    ) -> None:
+        job = RayJob(
+            role,
+            command,
+            self.log(role),
+            launcher.threads_per_process,
+            launcher.setup,
+            Restarts(launcher.max_restarts, launcher.restart_after_s),
+            environment,
+            None if role == SYNCER else code_file(self._run, role),
+            nodes,
+        )
+        task = ray.remote(RayJob.run).options(**{"name": role, **RETRIES, **options})
+        self._tasks[role] = task.remote(job)
+        if nodes is not None:
+            self._nodes.append(nodes)
+
     def states(self) -> dict[str, str]:
-        """Of the tasks that this launcher has submitted; Ray's dashboard says where they are."""
-        ended = []
-        if self._tasks:
-            ended, _ = ray.wait(list(self._tasks.values()), num_returns=len(self._tasks), timeout=0)
+        """Return the states of the tasks that this launcher has submitted."""
+        tasks = list(self._tasks.values())
+        ended = ray.wait(tasks, num_returns=len(tasks), timeout=0)[0] if tasks else []
         if self._tasks.get(SYNCER) in ended:
             self.cancel()  # a learner that is left looks for a syncer in vain
         self._tasks = {role: task for role, task in self._tasks.items() if task not in ended}
@@ -117,7 +134,7 @@ class RayTasks:
         )
 
     def cancel(self) -> None:
-        """Their processes get SIGTERM and may save. Then their nodes are free for the next run."""
+        """Cancel the tasks, let their processes save, and free their nodes for the next run."""
         atexit.unregister(self.cancel)
         if not ray.is_initialized():
             return
@@ -136,5 +153,4 @@ class RayTasks:
             self._nodes.pop().release()
 
     def log(self, role: str) -> Path:
-        """In `RUN/ray`."""
         return self._run / FOLDER / f"{role.replace(' ', '-')}.log"

@@ -43,9 +43,7 @@ from dd_lightning.launch.clusters.slurm_scripts import (
 COMMAND_S = 60.0  # for an answer of Slurm
 FOLDER = "slurm"
 WHERE = "where.json"  # in IDS: the arguments with which squeue and scancel find the jobs
-NOTE = re.compile(
-    rf"({HEAD}|{SHARD}|{LEARNER}|{WARNED})-[\d_-]+|{re.escape(WHERE)}"
-)  # files in IDS
+NOTE = re.compile(rf"({HEAD}|{SHARD}|{LEARNER}|{WARNED})-[\d_-]+|{re.escape(WHERE)}")  # in IDS
 # Variables of a user's profile that would hide jobs, or make other jobs than ours. The other
 # SBATCH_* stay, as defaults for what the run does not say.
 IGNORED = (
@@ -74,7 +72,7 @@ class Queued(NamedTuple):
 
 
 class Slurm:
-    """The jobs of one run; as an `Engine`."""
+    """The `Engine` that submits one run's jobs with `sbatch`."""
 
     def __init__(self, run: Path) -> None:
         self._folder = run / FOLDER
@@ -83,7 +81,7 @@ class Slurm:
         self.names = {part: f"dd-{digest}-{part}" for part in (HEAD, SHARD, LEARNER)}
 
     def submit(self, settings: Settings, processes: RunProcesses) -> None:
-        """Learners start after the syncer, so that none holds a GPU while that one is queued."""
+        """Write the scripts anew and submit them. No learner holds a GPU before the syncer runs."""
         scripts = BatchScripts(settings, processes, self._folder, self.names)
         texts = {f"{LEARNER}.sh": scripts.learner(), FATE_FILE: FATE}
         if processes.head:
@@ -111,27 +109,25 @@ class Slurm:
             raise
 
     def states(self) -> dict[str, str]:
-        """Of those that are queued or running."""
-        return {one.role: one.state for one in self._queued()}
+        return {queued.role: queued.state for queued in self._queued()}
 
     def cancel(self) -> None:
-        """Running ones get SIGTERM first, and learners the time to save. Raises NoAnswer."""
-        queued = self._queued()
-        learners = {one.job for one in queued if one.role.startswith(LEARNER_PREFIX)}
-        others = {one.job for one in queued} - learners
+        """Cancel the jobs, and give running learners the time to save. Raises NoAnswer."""
+        found = self._queued()
+        learners = {queued.job for queued in found if queued.role.startswith(LEARNER_PREFIX)}
+        others = {queued.job for queued in found} - learners
         for jobs, way in [*((learners, way) for way in ENDING_LEARNERS), (others, ())]:
             if not jobs:
                 continue
             done = _run("scancel", "--quiet", *way, *self._where(), *sorted(jobs))
-            if done.returncode:
+            if done.returncode and _said(done):  # it fails quietly for a job that has just ended
                 raise NoAnswer(f"Slurm has not cancelled {', '.join(sorted(jobs))} ({_said(done)})")
 
     def log(self, role: str) -> Path:
-        """In `RUN/slurm`."""
         return self._folder / (f"{HEAD}.log" if role == SYNCER else f"{role.replace(' ', '-')}.log")
 
     def _queued(self) -> list[Queued]:
-        """One question for the jobs of the run's user, in all partitions. Raises NoAnswer."""
+        """Ask once for the user's jobs in all partitions, and return ours. Raises NoAnswer."""
         form = "--format=%F|%K|%T|%r|%j|%o"
         asked = _run("squeue", "--noheader", "--all", "--array", *self._where(), form)
         if asked.returncode:
@@ -149,7 +145,7 @@ class Slurm:
         return found
 
     def _is_ours(self, part: str, job: str, name_and_script: str) -> bool:
-        """By its id, which Slurm may give out again, and so only with a script of that name.
+        """Recognize a job by its id and its script's name, since Slurm may give an id out again.
 
         No id is noted of a job that was added by hand and still waits, or whose sbatch got no
         answer: these are known by their script's path, or by the name that it gives them.
@@ -170,7 +166,7 @@ class Slurm:
         The options are given again as arguments: variables SBATCH_* override a script's lines.
 
         Raises:
-            ValueError: Slurm refuses it.
+            SettingError: Slurm refuses it.
             NoAnswer: whether Slurm has taken it is not known.
         """
         arguments = [*sbatch_arguments(options), str(self._folder / f"{part}.sh")]

@@ -1,7 +1,7 @@
 """Builds a run's Slurm batch scripts. All of the user's values are quoted, except `setup`.
 
-Every script is `SCRIPT`: a loop that runs `srun`, asks `FATE` what Slurm is doing with the job, and
-asks `jobs/restarts.py` whether to start again. Braces are doubled for `str.format`.
+Every script is `SCRIPT`: it runs the user's `setup`, and then the supervisor (`slurm_job`), which
+asks `FATE` what Slurm is doing with the job. Braces are doubled for `str.format`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,13 @@ from typing import Any
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.experiment.job_sizes import with_learner_memory
-from dd_lightning.experiment.running import restarts
+from dd_lightning.experiment.running.roles import learner_role, syncer_role
 from dd_lightning.experiment.settings.site_gpus import gpus_per_node
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.host.ending import MOST_LEAVE_S
-from dd_lightning.launch.clusters.engine import RunProcesses, learner_job, syncer_job
+from dd_lightning.launch.clusters import slurm_job
+from dd_lightning.launch.clusters.engine import RunProcesses
+from dd_lightning.launch.clusters.exit_codes import code_file
 from dd_lightning.launch.clusters.syncer_job import syncer_options
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
 
@@ -52,9 +54,8 @@ case $job in
   *) echo cancelled; exit 1;;
 esac
 """
-# A crash is started again on the nodes that the job has. A lost node, preemption and the time limit
-# (of which USR1 tells a minute before) are a requeue. Slurm kills a job 30 s after it is requeued
-# or cancelled, so `end_step` first sends SIGTERM alone, and does either only after a time.
+# Slurm sends USR1 (the time limit is near) and USR2 (the run is over) to this shell alone. It kills
+# a job 30 s after a requeue or a cancel, so `end_step` first sends only SIGTERM to the ranks.
 SCRIPT = """\
 #!/bin/bash
 {options}
@@ -65,7 +66,6 @@ export DD_WARNED={warned}-$DD_JOB-${{SLURM_RESTART_COUNT:-0}}
 [ -z "$SLURM_CPUS_PER_TASK" ] || export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
 {setup}
 patiently() {{ for pause in 2 8 30 60; do "$@" && return; sleep $pause; done; "$@"; }}
-ask() {{ fate=$(sh {fate}); [ "$fate" != unknown ]; }}
 end_step() {{
   local until=$((SECONDS + $1)) next=0; shift
   while [ $SECONDS -lt $until ]; do  # again and again, since the step may be only starting
@@ -77,27 +77,16 @@ end_step() {{
 }}
 timers=()
 trap 'signalled=1; : > "$DD_WARNED"; end_step {save_s} scontrol requeue & timers+=($!)' USR1
-trap 'signalled=1 leaves=1; rm -f "$DD_WARNED"; end_step {leave_s} scancel & timers+=($!)' USR2
+trap 'signalled=1 leaves=1; kill -USR2 $supervisor; rm -f "$DD_WARNED"
+  end_step {leave_s} scancel & timers+=($!)' USR2
 trap 'kill "${{timers[@]}}" 2>/dev/null' EXIT
 trap 'signalled=1' TERM
-starts=()
-while :; do
-  began=$SECONDS
-  srun --export=ALL --kill-on-bad-exit=1 {command} &
-  step=$! signalled=1
-  while [ "$signalled" ]; do signalled=; wait $step; code=$?; done  # a signal ends `wait` early
-  echo "$(date +%T) ended with $code on $SLURM_JOB_NODELIST"
-  patiently ask
-  [ -z "$leaves" ] || fate=cancelled
-  case $fate in
-    requeued) exit 75;;
-    preempted) patiently scontrol requeue "$DD_JOB"; exit 75;;
-    cancelled) code=130; break;;
-  esac
-  starts+=("$code:$((SECONDS - began))")
-  pause=$({policy} "${{starts[@]}}") || break
-  sleep "$pause"
-done
+(trap '' TERM; exec {supervisor} {command}) &
+supervisor=$! signalled=1
+while [ "$signalled" ]; do signalled=; wait $supervisor; code=$?; done  # a signal ends `wait` early
+[ -z "$leaves" ] || code=130
+[ $code -le 130 ] || ! eval "$DD_RETURNS" || code=75  # Slurm has killed the supervisor first
+[ $code != 75 ] || exit 75  # the job is requeued
 {last}
 exit $code
 """
@@ -190,7 +179,7 @@ class BatchScripts:
             "case $SLURM_ARRAY_TASK_ID in",
         ]
         for index, command in self._processes.syncers.items():
-            ended = _quoted(syncer_job(self._processes.folder, index))
+            ended = _quoted(code_file(self._processes.folder, syncer_role(index)))
             lines.append(f"  {index}) dd_ended={ended} dd_syncer=({shlex.join(command)});;")
         lines += ["esac", 'mkdir -p "${dd_ended%/*}"; : > "$dd_ended"']
         return self._script(
@@ -203,7 +192,7 @@ class BatchScripts:
 
     def learner(self) -> str:
         """Return the script of the learners' job array."""
-        ended = learner_job(self._processes.folder, TASK)
+        ended = code_file(self._processes.folder, learner_role(TASK))
         environment = self._processes.learner_environment(TASK)
         lines = [
             "export DD_JOB=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID DD_RANKS=srun",
@@ -220,7 +209,7 @@ class BatchScripts:
         )
 
     def _script(self, part: str, command: str, **fields: str) -> str:
-        fate = shlex.quote(str(self._folder / FATE_FILE))
+        fate = str(self._folder / FATE_FILE)
         launcher = self._settings.launcher
         limits = (str(launcher.max_restarts), str(launcher.restart_after_s))
         options = self.options(part)
@@ -231,11 +220,10 @@ class BatchScripts:
             warned=shlex.quote(str(self._folder / IDS / WARNED)),
             save_s=max(0, warning_s - REQUEUE_S),
             leave_s=MOST_LEAVE_S,
-            fate=fate,
-            returns=shlex.quote(f"sh {fate} >/dev/null"),
+            returns=shlex.quote(f"sh {shlex.quote(fate)} >/dev/null"),
             setup=launcher.setup.rstrip(),
             command=command,
-            policy=shlex.join([sys.executable, "-m", restarts.__name__, *limits]),
+            supervisor=shlex.join([sys.executable, "-m", slurm_job.__name__, fate, *limits]),
             **fields,
         )
 

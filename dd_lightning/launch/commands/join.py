@@ -27,7 +27,7 @@ from dd_lightning.experiment.settings.site_settings import parse_entry
 from dd_lightning.files import local_path
 from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.launch.sites import background
-from dd_lightning.launch.sites.local_site import rank_in_job
+from dd_lightning.launch.sites.local_site import LocalSite, rank_in_job
 from dd_lightning.launch.sites.runner import SiteRunner
 from dd_lightning.launch.sites.site_file import OF_A_PLAN, FileWatch, SiteFile, write_addresses
 from dd_lightning.launch.sites.syncer_file import is_syncer_file, run_syncer
@@ -59,16 +59,15 @@ def main(argv: list[str]) -> int:
         write_addresses(folder, [f"tcp://127.0.0.1:{port}" for port in ports])
     wait_s = file.settings["timeouts"]["connect"] if arguments.wait is None else arguments.wait
     with Interrupt() as interrupt:
-        runner = SiteRunner(file, parent, wait_s, interrupt, watch)
+        site = LocalSite(file, parent, interrupt)
+        runner = SiteRunner(site, wait_s, watch)
         entry = parse_entry(arguments.settings)
         if entry.get("setup") and file.settings["launcher"]["name"] == "local":
-            runner.site.say("setup has no effect without slurm or ray. Run it before `join`")
+            site.say("setup has no effect without slurm or ray. Run it before `join`")
         for key in sorted(entry.keys() & OF_A_PLAN):
             advice = "; learner.devices sets a task's ranks" if key == "gpus" else ""
-            runner.site.say(
-                f"{key} only describes a site for a plan, and has no effect here{advice}"
-            )
-        return _exit_code(runner, lambda: _carry_out(arguments, runner, interrupt))
+            site.say(f"{key} only describes a site for a plan, and has no effect here{advice}")
+        return _exit_code(site, lambda: _carry_out(arguments, runner))
 
 
 def _read(given: argparse.Namespace, parent: Path, proxy: str | None, path: Path) -> SiteFile:
@@ -83,35 +82,36 @@ def _read(given: argparse.Namespace, parent: Path, proxy: str | None, path: Path
     return msgspec.structs.replace(file, address=str(parent / file.stem), proxy="")
 
 
-def _carry_out(given: argparse.Namespace, runner: SiteRunner, interrupt: Interrupt) -> int:
+def _carry_out(given: argparse.Namespace, runner: SiteRunner) -> int:
     """Do what the flags ask: stop, attach, check or run the site. Return the exit code."""
+    site = runner.site
     if given.stop:
-        return background.stop(runner)
+        return background.stop(site)
     if given.background:
-        return background.attach(runner, interrupt)
+        return background.attach(site)
     if given.once or rank_in_job() is not None:
-        runner.site.unpack()
+        site.unpack()
         return runner.check() if given.check else runner.run(once=True)
-    if background.is_running(runner.site.folder) and not (given.check or runner.site.is_unpacked):
-        runner.site.unpack()
-        runner.site.say(f"the `join` that runs in {runner.site.folder} takes this file")
+    if background.is_running(site.folder) and not (given.check or site.is_unpacked):
+        site.unpack()
+        site.say(f"the `join` that runs in {site.folder} takes this file")
         return ExitCode.FINISHED
-    with background.only_join(runner.site.folder):
-        runner.site.unpack()
-        code = _exit_code(runner, runner.check if given.check else lambda: runner.run(once=False))
-        (runner.site.folder / background.LOCK).write_text(f"{code:d}")
+    with background.only_join(site.folder):
+        site.unpack()
+        code = _exit_code(site, runner.check if given.check else lambda: runner.run(once=False))
+        (site.folder / background.LOCK).write_text(f"{code:d}")
         return code
 
 
-def _exit_code(runner: SiteRunner, work: Callable[[], int]) -> int:
+def _exit_code(site: LocalSite, work: Callable[[], int]) -> int:
     """Run `work` and return its exit code. A failure is printed with the site's name."""
     try:
         return work()
     except KeyboardInterrupt:
-        return runner.code_of_leaving()
+        return site.code_of_leaving()
     except Exception as error:
-        code = report_error(error, f"site {runner.site.file.name}: ")
-        return runner.code_of_leaving() if runner.is_told_to_end() else code
+        code = report_error(error, f"site {site.file.name}: ")
+        return site.code_of_leaving() if site.is_told_to_end() else code
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -1,4 +1,1 @@
-"""What every launcher gives a process: its command, GPUs, ports, timeouts and restarts.
-
-The local launcher, Slurm, Ray and sites all follow these rules.
-"""
+"""What each of a run's processes is given, at any place: its command, GPUs, ports and data."""

@@ -81,12 +81,6 @@ def deal_gpus(settings: Settings, gpus: Sequence[str]) -> dict[str, list[str]]:
     return shares | {EVALUATOR: [gpus[-1]] if evaluates_on_gpu else []}
 
 
-def devices_of(number: int, learners: int) -> dict[str, str]:
-    """Return the environment variables that give a script its share of the GPUs, if any."""
-    gpus = visible_gpus()
-    return showing_only(deal_evenly(number, learners, gpus)) if gpus else {}
-
-
 def take_gpu_for_job(settings: Settings, sweep: Path, is_worker: bool) -> str:
     """Limit a worker of a simulated sweep to a GPU of its own. Return a line to print, or "".
 

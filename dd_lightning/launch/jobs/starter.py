@@ -18,9 +18,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.errors import SettingError
 from dd_lightning.experiment.run_files import CONFIG, CUTS, KEYS
-from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.running.roles import (
     EVALUATOR,
     LEARNER_PREFIX,
@@ -32,24 +30,17 @@ from dd_lightning.experiment.running.roles import (
 from dd_lightning.experiment.settings.launcher import parse_listen
 from dd_lightning.experiment.settings.learner import learner_values
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.experiment.training.early import (
-    AFTER_STDIN,
-    FROZEN,
-    PARAMETERS,
-    REFUSED,
-    package_of,
-)
 from dd_lightning.files import write_atomically
 from dd_lightning.host.cores import usable_cores
 from dd_lightning.host.forks import PYTHON, ForkServer
 from dd_lightning.host.gpus import showing_only
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.host.logs import DataProgress
 from dd_lightning.host.patience import AT_START_BYTES, Patience
-from dd_lightning.host.processes import Child, ChildFailed, scrubbed_environment
+from dd_lightning.host.processes import Child, ChildFailed, Process, scrubbed_environment
 from dd_lightning.host.users import close_to_others, make_own_folder, users_umask
 from dd_lightning.launch.jobs.devices import COUNT, PROBLEM, deal_gpus, visible_gpus
 from dd_lightning.launch.jobs.learner_command import learner_command, learner_identity
+from dd_lightning.launch.jobs.preparation import PREPARE, make_data
 from dd_lightning.launch.jobs.syncers import syncer_arguments
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
 from dd_lightning.protocol.config import AUTO
@@ -62,7 +53,6 @@ from dd_lightning.transport.keys import (
 )
 
 PROXY_CONFIG = "proxy.json"
-PREPARE = "prepare"  # name of the process that checks the task and makes its data
 PRELOADED = (
     "torch",
     "lightning.pytorch",
@@ -71,16 +61,16 @@ PRELOADED = (
     "dd_lightning.experiment.training.task",
     "dd_lightning.experiment.training.callbacks",
 )
-EARLY = "dd_lightning.experiment.training.early"  # runs while torch and Lightning are imported
 PRELOADED_BESIDE_SCRIPT = ("torch", "dd_lightning.syncer.run")
+EVALUATOR_MAIN = "dd_lightning.experiment.training.evaluator"
 READY_POLL_S = 0.05
 
 
 class ProcessStarter:
-    """Starts the processes of one run in its folder.
+    """Starts the processes of one run on this machine.
 
-    Args:
-        starts_early: `prepare` may start a script's learners. Call `end_early_learners` in the end.
+    Attributes:
+        address: those of this machine's syncers, with commas between them, once they listen.
     """
 
     def __init__(
@@ -89,65 +79,40 @@ class ProcessStarter:
         folder: Path,
         interrupt: Interrupt,
         say: Callable[[str], None] = print,
-        starts_early: bool = False,
     ) -> None:
+        self.address = ""
+        self._settings = settings
+        self._folder = folder
+        self._interrupt = interrupt
         self._say = say
-        self._starts_early = starts_early
-        self._gpus = deal_gpus(settings, visible_gpus())  # `prepare` asks torch
-        self.address = ""  # of this machine's syncers, with commas between them, once they listen
-        self.parameters: int | None = None  # of the task's model, once its data is made
-        self.frozen_parameters: int | None = None
-        self._forks: ForkServer | None = None  # once `prepare` was called
-        self._settings, self._folder, self._interrupt = settings, folder, interrupt
-        self._config = folder / CONFIG
+        self._gpus = deal_gpus(settings, visible_gpus())  # a guess, until `prepare` asks torch
+        self._forks: ForkServer | None = None  # until `prepare`, each process is a new one
         self._since_s = time.time()
         self._early: dict[str, Child] = {}  # learners that run before `start` has asked for them
-        self._held_ports = (
-            contextlib.ExitStack()
-        )  # those learners' address, until a syncer takes it
+        self._held_ports = contextlib.ExitStack()  # their address, until a syncer takes it
 
-    def start(self, role: str, again: bool = False, nice: int = 0) -> Child:
-        """Start the process of a role.
-
-        Args:
-            again: it has had one before.
-            nice: added to the launcher's own priority value.
-        """
+    def start(self, role: str, again: bool = False) -> Child:
+        """Start the process of a role. `again` says that the role has had one before."""
         if (index := syncer_index(role)) is not None:
-            child = self.start_syncer(again, index)
-        elif role == PROXY:
-            child = self.start_proxy(again)
-        elif role == EVALUATOR:
-            command = _python("-m", "dd_lightning.experiment.training.evaluator", str(self._config))
-            child = self._start(EVALUATOR, command, keep_stdin=True)  # closed: the last evaluation
-        else:
-            child = self.start_learner(role.removeprefix(LEARNER_PREFIX))
-        if nice:
-            child.renice(nice)
-        return child
+            return self.start_syncer(again, index)
+        if role == PROXY:
+            return self.start_proxy(again)
+        if role == EVALUATOR:
+            command = [*PYTHON, "-m", EVALUATOR_MAIN, str(self._folder / CONFIG)]
+            return self._start(EVALUATOR, command, keep_stdin=True)
+        return self.start_learner(role.removeprefix(LEARNER_PREFIX))
 
     def prepare(self) -> None:
-        """Be ready to start processes; then as `make_data`. A script makes its data itself."""
-        task, threads = self._settings.experiment.task, self._settings.launcher.threads_per_process
+        """Start the fork server, make a task's data, and give out the GPUs.
+
+        This may start a script's learners already, so call `end_early_learners` in the end.
+        """
+        threads = self._settings.launcher.threads_per_process
         if self._settings.experiment.is_script:
             self._prepare_beside_script(threads)
             return
         self._forks = _fork_server(PRELOADED, threads)
-        log = self._folder / f"{PREPARE}.log"
-        progress = DataProgress(log, self._say)
-        early = None  # checks the task and makes its data meanwhile
-        if not self._forks.is_ready(0.0) and any(map(package_of, (task["module"], task["data"]))):
-            command = _python("-m", EARLY, str(self._config))
-            early = Child(PREPARE, command, log, scrubbed_environment(1))
-        try:
-            while not self._forks.is_ready(READY_POLL_S):
-                progress.show()
-                if early is not None:
-                    _raise_refusal(early)
-            self._make_data(progress, early)
-        finally:
-            if early is not None:
-                early.kill()
+        make_data(self._settings, self._folder, self._say, self._forks)
         self._deal_gpus()
 
     def _prepare_beside_script(self, threads: int) -> None:
@@ -174,12 +139,11 @@ class ProcessStarter:
     def _may_start_early(self) -> bool:
         """Whether the learners are scripts whose syncer will soon listen."""
         settings = self._settings
-        is_plain = settings.experiment.syncers == 1 and not (
-            settings.proxied or settings.faults.kinds
-        )
+        is_disturbed = settings.proxied or settings.faults.kinds
+        is_plain = settings.experiment.syncers == 1 and not is_disturbed
         is_new = settings.resume is None  # a resumed syncer may load for longer than they wait
         is_local_script = settings.experiment.is_script and settings.launcher.is_local
-        return self._starts_early and is_local_script and is_new and is_plain
+        return is_local_script and is_new and is_plain
 
     def end_early_learners(self) -> None:
         """Kill the learners that began ahead of the syncer, unless `start` has taken them."""
@@ -187,43 +151,9 @@ class ProcessStarter:
         while self._early:
             self._early.popitem()[1].kill()
 
-    def make_data(self) -> None:
-        """Check the settings of the task's own classes, and make its data, however long it takes.
-
-        Raises:
-            ValueError: a setting is refused.
-            ChildFailed: the data cannot be made.
-        """
-        self._make_data(DataProgress(self._folder / f"{PREPARE}.log", self._say), None)
-
-    def _make_data(self, progress: DataProgress, early: Child | None) -> None:
-        """The checks run at once; the data is left to `early` for as long as that runs."""
-        command = _python(
-            "-m", "dd_lightning.experiment.training.task", str(self._config), AFTER_STDIN
-        )
-        child = self._start(PREPARE, command, keep_stdin=True)
-        try:
-            while (code := child.wait(READY_POLL_S)) is None:
-                progress.show()
-                if early is None or early.exit_code() is not None:
-                    child.close_stdin()
-                if early is not None and early.exit_code():
-                    _raise_refusal(early)
-        finally:  # also where Ctrl-C ends the launcher
-            child.kill()
-        progress.show()
-        _raise_refusal(child)
-        if code:
-            raise ChildFailed(child)
-        self.parameters = child.said(PARAMETERS) or None
-        self.frozen_parameters = child.said(FROZEN)
-        sized = self._settings.for_model(self.parameters or 0)
-        if sized is not self._settings and sized.resume is None:
-            write_configs(sized, self._folder)
-
     def _deal_gpus(self) -> None:
         """Give out the GPUs that torch finds, and say who has which."""
-        command = _python("-m", "dd_lightning.launch.jobs.devices")
+        command = [*PYTHON, "-m", "dd_lightning.launch.jobs.devices"]
         child = self._start(PREPARE, command)
         try:
             count = self.wait_for(child, COUNT)
@@ -241,8 +171,9 @@ class ProcessStarter:
         Args:
             resume: continue the run of the folder; within one launch on the same ports.
         """
-        settings, folder = self._settings, self._folder
-        command = _python("-m", "dd_lightning.cli", "syncer")
+        settings = self._settings
+        folder = self._folder
+        command = [*PYTHON, "-m", "dd_lightning.cli", "syncer"]
         if settings.syncer.merge_threads == AUTO and settings.syncer.reserved_cores is None:
             command += [f"reserved_cores={self._cores_of_others()}"]
         address = self.address.split(",")[index] if self.address else ""
@@ -282,7 +213,7 @@ class ProcessStarter:
         path = self._folder / PROXY_CONFIG
         if not again:
             self._write_proxy_config(path)
-        command = _python("-m", "dd_lightning.lab.network.proxy", "--config", str(path))
+        command = [*PYTHON, "-m", "dd_lightning.lab.network.proxy", "--config", str(path)]
         controlled = self._settings.faults.needs_proxy
         return self._start(PROXY, command, keep_stdin=controlled, forks=None)  # it needs no torch
 
@@ -293,7 +224,7 @@ class ProcessStarter:
             "profile": settings.values["network"],
             "hosts": {learner: proxy_host(learner) for learner in settings.learner_ids},
             "syncer_host": host,
-            "ports": [one for port in self._ports() for one in (port, port + 1)],
+            "ports": [port for first in self._ports() for port in (first, first + 1)],
             "seed": settings.experiment.seed,
             "controlled": settings.faults.needs_proxy,
             "start": time.monotonic(),  # a proxy that is started again keeps the outages' times
@@ -301,18 +232,20 @@ class ProcessStarter:
         write_atomically(path, json.dumps(config, indent=1))
 
     def _ports(self) -> list[int]:
-        return [parse_listen(one)[1] for one in self.address.split(",")]
+        return [parse_listen(address)[1] for address in self.address.split(",")]
 
     def start_learner(self, learner: str) -> Child:
         """Start one learner, also again: it goes on from its newest checkpoint."""
         if learner in self._early:
             return self._early.pop(learner)
-        settings, folder = self._settings, self._folder
-        own, flags = folder / "learners" / learner, ["--learner", learner]
+        settings = self._settings
+        folder = self._folder
+        own = folder / "learners" / learner
+        flags = ["--learner", learner]
         cut = own / CUTS / f"{settings.cut}.ckpt"
         if settings.cut is not None and cut.exists() and not any(own.glob("checkpoints/*.ckpt")):
             flags += ["--checkpoint", str(cut)]
-        command, environment = learner_command(settings.experiment, self._config, *flags)
+        command, environment = learner_command(settings.experiment, folder / CONFIG, *flags)
         address = self.address
         key = key_file(folder / KEYS, LEARNER, learner)
         if settings.proxied:
@@ -321,7 +254,8 @@ class ProcessStarter:
             if not key.exists() and not settings.syncer.insecure:
                 key = make_user_key()  # the proxy would hide who listens on the syncer's port
         environment |= learner_identity(address, learner, key if key.exists() else None)
-        forks, log = None if settings.experiment.is_script else self._forks, own / "learner.log"
+        forks = None if settings.experiment.is_script else self._forks
+        log = own / "learner.log"
         make_own_folder(own)
         close_to_others(own)
         with users_umask():
@@ -334,56 +268,47 @@ class ProcessStarter:
         environment: Mapping[str, str] | None = None,
         **options: Any,
     ) -> Child:
-        """As a fork, with a log of its name and its own GPUs; other options as of `Child`."""
+        """Fork a process, with a log of its name and its own GPUs. `options` are `Child`'s."""
         whole = scrubbed_environment(self._settings.launcher.threads_per_process, environment)
         if name in self._gpus:
             whole |= showing_only(self._gpus[name])
-        own = {"log": self._folder / f"{name.replace(' ', '-')}.log", "forks": self._forks}
-        return Child(name, command, environment=whole, **(own | options))
+        options.setdefault("log", self._folder / f"{name.replace(' ', '-')}.log")
+        options.setdefault("forks", self._forks)
+        return Child(name, command, environment=whole, **options)
 
-    def wait_for(self, child: Child, key: str) -> Any:
-        """What a child says of `key`, once it does (see `Child.said`).
+    def wait_for(self, process: Process, key: str) -> Any:
+        """Return what a process says of `key`, once it does.
 
         Raises:
-            ChildFailed: it ended first, it made no progress for `timeouts.connect`, or the user
-                interrupted.
+            ChildFailed: it has ended, it has made no progress for `timeouts.connect`, or the user
+                has interrupted.
         """
         timeout_s = self._settings.syncer.timeouts.connect
-        patience = Patience(timeout_s, lambda: [child.bytes_moved()], AT_START_BYTES)
+        patience = Patience(timeout_s, lambda: [process.bytes_moved()], AT_START_BYTES)
         while True:
-            has_ended = child.exit_code() is not None  # asked first: what it wrote before counts
-            if (found := child.said(key)) is not None:
+            has_ended = process.has_ended()  # asked first, since what it wrote before counts
+            if (found := process.said(key)) is not None:
                 return found
             if has_ended:
-                raise ChildFailed(child)
+                raise ChildFailed(process)
             if patience.is_over():
-                said = f"{child.name} was not ready, and made no progress for {timeout_s:g} s"
-                raise ChildFailed(child, f"{said} (timeouts.connect)")
+                said = f"{process.name} was not ready, and made no progress for {timeout_s:g} s"
+                raise ChildFailed(process, f"{said} (timeouts.connect)")
             if self._interrupt.requested:
-                raise ChildFailed(child, f"interrupted before {child.name} was ready")
+                raise ChildFailed(process, f"interrupted before {process.name} was ready")
             time.sleep(READY_POLL_S)
 
 
 def proxy_host(learner: str) -> str:
-    """The loopback address at which this learner finds the proxy."""
+    """Return the loopback address at which this learner finds the proxy."""
     return f"127.0.1.{int(learner) + 1}"
-
-
-def _raise_refusal(child: Child) -> None:
-    """Raise ValueError where the process has found a wrong setting."""
-    if (refused := child.said(REFUSED)) is not None:
-        raise SettingError(refused)
-
-
-def _python(*arguments: str) -> list[str]:
-    return [*PYTHON, *arguments]
 
 
 _servers: dict[tuple[tuple[str, ...], int], ForkServer] = {}  # one at most
 
 
 def _fork_server(preload: tuple[str, ...], threads: int) -> ForkServer:
-    """One for all runs of this process, such as the jobs of a sweep."""
+    """Return the server that all runs of this process share, such as the jobs of a sweep."""
     server = _servers.get((preload, threads))
     if server is None or not server.is_running():
         close_fork_server()

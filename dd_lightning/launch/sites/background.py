@@ -15,10 +15,10 @@ from pathlib import Path
 
 from dd_lightning.errors import ExitCode, OutageError
 from dd_lightning.host.ending import LEAVE_S
-from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.host.locks import are_supported, try_lock
 from dd_lightning.host.logs import failure_reason
-from dd_lightning.launch.sites.runner import POLL_S, STOP, SiteRunner
+from dd_lightning.host.waiting import POLL_S, wait_until
+from dd_lightning.launch.sites.local_site import STOP, LocalSite
 from dd_lightning.scheduler import RETURNS
 
 LOCK = "join.lock"  # held while the site runs; afterwards it has the exit code
@@ -92,31 +92,31 @@ def _has_pulse(folder: Path) -> bool:
     return False
 
 
-def attach(runner: SiteRunner, interrupt: Interrupt) -> int:
+def attach(site: LocalSite) -> int:
     """Start the site in the background unless it runs, and wait for its exit code.
 
     Return `ExitCode.MOVED` if the background process was killed, or if this process has to end
     first. The caller should then attach again.
     """
-    folder = runner.site.folder
+    folder = site.folder
     started = None
-    runner.site.unpack()  # a `join` that runs already takes the new file
+    site.unpack()  # a `join` that runs already takes the new file
     if not is_running(folder):
         (folder / LOCK).write_text("")
         with open(folder / LOG, "ab") as log:
             started = subprocess.Popen(
-                runner.site.join_command(runner.site.file.experiment.launcher.queue_s),
+                site.join_command(site.file.experiment.launcher.queue_s),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 env=os.environ | {RETURNS: f"test ! -e {shlex.quote(str(folder / STOP))}"},
                 start_new_session=True,
             )
-    runner.site.say(f"{ATTACHED}, with its log in {folder / LOG}")
+    site.say(f"{ATTACHED}, with its log in {folder / LOG}")
     hangup = select.poll()
     hangup.register(sys.stdout, select.POLLHUP)
     while (started is not None and started.poll() is None) or is_running(folder):
-        if hangup.poll(5000 * POLL_S) or interrupt.requested:  # `poll` takes milliseconds
+        if hangup.poll(5000 * POLL_S) or site.interrupt.requested:  # `poll` takes milliseconds
             return ExitCode.MOVED
     code = int((folder / LOCK).read_text() or ExitCode.MOVED)
     if code in (ExitCode.FAILED, ExitCode.WRONG_SETTING):
@@ -124,18 +124,13 @@ def attach(runner: SiteRunner, interrupt: Interrupt) -> int:
     return code
 
 
-def stop(runner: SiteRunner) -> int:
+def stop(site: LocalSite) -> int:
     """Make the `join` that runs the site leave, from any machine that sees its folder."""
-    if not is_running(runner.site.folder):
-        runner.site.say(f"no `join` runs in {runner.site.folder}")
+    if not is_running(site.folder):
+        site.say(f"no `join` runs in {site.folder}")
         return ExitCode.FINISHED
-    (runner.site.folder / STOP).touch()
-    deadline = time.monotonic() + 2 * LEAVE_S
-    while is_running(runner.site.folder):
-        if time.monotonic() > deadline:
-            raise OutageError(
-                f"it has not ended within {2 * LEAVE_S:g} s; see {runner.site.folder}."
-            )
-        time.sleep(POLL_S)
-    runner.site.say("has left")
+    (site.folder / STOP).touch()
+    if not wait_until(lambda: not is_running(site.folder), 2 * LEAVE_S):
+        raise OutageError(f"it has not ended within {2 * LEAVE_S:g} s; see {site.folder}.")
+    site.say("has left")
     return ExitCode.FINISHED

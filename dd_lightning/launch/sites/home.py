@@ -10,7 +10,6 @@ import contextlib
 import shlex
 import shutil
 import signal
-import time
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,8 @@ from typing import Any
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.experiment.run_files import CONFIG, KEYS
-from dd_lightning.experiment.running.course import WATCH_S, Outcome, Run
+from dd_lightning.experiment.running.course import Outcome
+from dd_lightning.experiment.running.restarts import IN_ORDER
 from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.overrides import check_site
 from dd_lightning.experiment.settings.script_arguments import command_line
@@ -32,8 +32,8 @@ from dd_lightning.experiment.settings.site_settings import (
 )
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.files import remove_partials, taking_turns, write_atomically
-from dd_lightning.lab.report.page import report_run
-from dd_lightning.launch.clusters.head import HeadHost
+from dd_lightning.host.waiting import wait_until
+from dd_lightning.launch.local import LocalPlace
 from dd_lightning.launch.sites.changes import write_changes
 from dd_lightning.launch.sites.site_file import FOLDER, SiteFile, site_path, write_site_file
 from dd_lightning.launch.sites.ssh import ATTACH, CHECK, STOP, SshSite
@@ -53,7 +53,6 @@ from dd_lightning.transport.keys import (
 )
 
 STOP_S = 30.0  # for the sites that SSH has started to leave, once the run is over
-IN_ORDER = (ExitCode.FINISHED, ExitCode.INTERRUPTED)
 
 
 def run_at_sites(settings: Settings, folder: Path, view: View) -> Outcome:
@@ -62,18 +61,14 @@ def run_at_sites(settings: Settings, folder: Path, view: View) -> Outcome:
     uses_ssh = any(site.ssh for site in sites_of(settings.values).values())
     if uses_ssh and not shutil.which("".join(shlex.split(command)[:1])):
         raise refuse("launcher.ssh_command", command, "OpenSSH's client", "Install it.")
-    host = HomeHost(settings, folder, view.say)
-    return Run(settings, folder, host.prepare, view, host, report_run).execute()
+    return HomePlace(settings, folder, view.say).run(view)
 
 
-class HomeHost(HeadHost):
-    """The `Host` that runs syncer and evaluator here, and connects to each site that has `ssh`."""
-
-    RETURNS = False
+class HomePlace(LocalPlace):
+    """Has the syncers and the evaluator, and connects to each site that has `ssh`."""
 
     def __init__(self, settings: Settings, folder: Path, say: Callable[[str], None]) -> None:
         super().__init__(settings, folder, say)
-        self.sleep = self._attend
         self._names: list[str] = []
         self._remote: dict[str, SshSite] = {}
         self._keys: dict[str, bytes] = {}  # that the sites' files were written with
@@ -82,20 +77,20 @@ class HomeHost(HeadHost):
 
     def start(self) -> None:
         """Start the syncer, then the SSH sites. In a new run all must first pass their check."""
-        for state in self._folder.glob(f"learners/*/{STATES}"):
+        for state in self.folder.glob(f"learners/*/{STATES}"):
             state.unlink()  # of an earlier launch
-        for trouble in self._folder.glob(UNREACHED.format("*")):
+        for trouble in self.folder.glob(UNREACHED.format("*")):
             trouble.unlink()
-        write_changes(self._folder, self._settings.values)
-        for line in write_syncer_files(self._folder, self._settings):
-            self._say(line)
+        write_changes(self.folder, self.settings.values)
+        for line in write_syncer_files(self.folder, self.settings):
+            self.say(line)
         super().start()
-        if self._settings.resume is not None:  # they may be training, and one may be gone for good
+        if self.settings.resume is not None:  # they may be training, and one may be gone for good
             self._invite(ATTACH)
             return
         self._invite(CHECK)
         sites = self._remote.values()
-        timeout_s = self._settings.launcher.queue_s
+        timeout_s = self.settings.launcher.queue_s
         _wait(sites, timeout_s, lambda: self.interrupt.requested)
         if self.interrupt.requested:
             return
@@ -117,7 +112,7 @@ class HomeHost(HeadHost):
         codes = {code for code, _ in ends.values()}
         if codes.isdisjoint(IN_ORDER):
             raise OSError("every site has failed")
-        if codes == {ExitCode.FINISHED} and not any(self._folder.glob("syncer/*.ckpt")):
+        if codes == {ExitCode.FINISHED} and not any(self.folder.glob("syncer/*.ckpt")):
             raise OSError(
                 "every site ended without joining the run. Give the program's Trainer "
                 'strategy="decoupled_diloco".'
@@ -131,11 +126,11 @@ class HomeHost(HeadHost):
         """
         started = [site for site in self._remote.values() if site.action == ATTACH]
         is_over = self._is_over()
-        syncers = self.processes.syncers()
+        syncers = self.jobs.syncers()
         if not is_over:
-            for syncer in syncers:
-                syncer.ends_by = signal.SIGTERM
+            self.keep_run_open()
         try:
+            self.leave_if_evicted(is_default=False)
             problems = super().end()
             if any(syncer.exit_code() == ExitCode.FAILED for syncer in syncers):
                 is_over = False  # it could not save, so only the sites hold the latest training
@@ -146,14 +141,14 @@ class HomeHost(HeadHost):
                 if code not in IN_ORDER and not is_reported:
                     problems.append(f"site {name} has failed: {reason}")
             if not is_over and len(self._ends()) < len(self._names):
-                self._say("the sites train on, and return when the run is resumed")
+                self.say("the sites train on, and return when the run is resumed")
             running = [site for site in started if site.exit_code is None and is_over]
             for site in running:
                 site.begin(STOP)
             _wait(running, STOP_S)
             for site in running:
                 if site.exit_code != ExitCode.FINISHED:
-                    self._say(f"warning: site {site.name} may still run: {site.last_line}")
+                    self.say(f"warning: site {site.name} may still run: {site.last_line}")
         finally:
             for site in self._remote.values():
                 site.close()
@@ -165,30 +160,30 @@ class HomeHost(HeadHost):
             return True
         if self.interrupt.signal == signal.SIGTERM and not is_started_again(default=True):
             return True
-        rows = read_recent(self._folder / TAPE) if (self._folder / TAPE).exists() else ()
+        rows = read_recent(self.folder / TAPE) if (self.folder / TAPE).exists() else ()
         marks = [row.get("status") for row in rows if row["event"] in ("syncer_start", "run_end")]
         has_ended_in_order = bool(marks) and marks[-1] in ("finished", "interrupted")
         return bool(self._names) and has_ended_in_order
 
-    def _attend(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> None:
         """Poll the SSH connections, invite sites that were added, and then sleep."""
         self._invite(CHECK)
         for site in self._remote.values():
             if site.exit_code is None:
-                site.poll(connects=final_report(self._folder, site.name) is None)
+                site.poll(connects=final_report(self.folder, site.name) is None)
                 if site.exit_code not in (None, *IN_ORDER):
-                    self._say(f"site {site.name}: {site.last_line}")
+                    self.say(f"site {site.name}: {site.last_line}")
             if site.action == CHECK and site.exit_code == ExitCode.FINISHED:
-                self._say(f"site {site.name}: {site.last_line}")
+                self.say(f"site {site.name}: {site.last_line}")
                 site.begin(ATTACH)
             self._tell_trouble(site)
-        time.sleep(seconds)
+        super().sleep(seconds)
 
     def _tell_trouble(self, site: SshSite) -> None:
         """Leave word for the syncer, whose status shows why a site is absent."""
         if site.trouble == self._troubles.get(site.name, ""):
             return
-        file = self._folder / UNREACHED.format(site.name)
+        file = self.folder / UNREACHED.format(site.name)
         with contextlib.suppress(OSError):  # a full disk ends no run
             if site.trouble:
                 write_atomically(file, mask_text(site.trouble), private=True)
@@ -198,15 +193,15 @@ class HomeHost(HeadHost):
 
     def _invite(self, action: str) -> None:
         """Write the files of the sites that are new or have a new key, and connect to them."""
-        config = self._folder / CONFIG
-        changed_ns = [file.stat().st_mtime_ns for file in (config, self._folder / KEYS)]
+        config = self.folder / CONFIG
+        changed_ns = [file.stat().st_mtime_ns for file in (config, self.folder / KEYS)]
         if changed_ns != self._changed_ns:
             self._changed_ns = changed_ns
             with taking_turns(config):
                 self._invite_all(read_stored(config), action)
 
     def _invite_all(self, values: Mapping[str, Any], action: str) -> None:
-        keys = self._folder / KEYS
+        keys = self.folder / KEYS
         for name, site in sites_of(values).items():
             try:
                 key = load_dial_keys(key_file(keys, LEARNER, name)).public
@@ -214,31 +209,31 @@ class HomeHost(HeadHost):
                     raise SettingError("its key was revoked")
             except SettingError as error:  # it was revoked, and its key is not replaced yet
                 if self._keys.get(name) != b"":
-                    self._say(f"site {name} gets no file: {error}")
+                    self.say(f"site {name} gets no file: {error}")
                 self._keys[name] = b""
                 continue
             if key == self._keys.get(name):
                 continue
             self._keys[name] = key
             if name in self._names:
-                for state in (self._folder / "learners" / name).glob(STATES):
+                for state in (self.folder / "learners" / name).glob(STATES):
                     state.unlink()  # it may have ended for its old key
             else:
                 self._names.append(name)
-            file = write_site_file(self._folder, values, name)
-            self._say(_next_step(self._folder, file, site))
+            file = write_site_file(self.folder, values, name)
+            self.say(_next_step(self.folder, file, site))
             if name in self._remote:
                 self._remote[name].begin(ATTACH)
             elif site.ssh is not None:
-                launcher = self._settings.launcher
-                self._remote[name] = SshSite(name, site, launcher, self._folder, self._say)
+                launcher = self.settings.launcher
+                self._remote[name] = SshSite(name, site, launcher, self.folder, self.say)
                 self._remote[name].begin(action)
 
     def _ends(self) -> dict[str, tuple[int, str]]:
         """Return the exit code and the reason of each site that has ended for good."""
         ends = {}
         for name in self._names:
-            report = final_report(self._folder, name)
+            report = final_report(self.folder, name)
             site = self._remote.get(name)
             if report is not None and report.exit_code is not None:
                 ends[name] = (report.exit_code, report.reason)
@@ -251,13 +246,13 @@ def _wait(
     sites: Collection[SshSite], timeout_s: float, gives_up: Callable[[], bool] = lambda: False
 ) -> None:
     """Poll the sites until their commands have ended, time is up, or `gives_up()` is true."""
-    deadline = time.monotonic() + timeout_s
-    while any(site.exit_code is None for site in sites):
-        if time.monotonic() > deadline or gives_up():
-            return
-        time.sleep(WATCH_S)
+
+    def have_ended() -> bool:
         for site in sites:
             site.poll()
+        return all(site.exit_code is not None for site in sites)
+
+    wait_until(lambda: have_ended() or gives_up(), timeout_s)
 
 
 def _next_step(run: Path, file: SiteFile, site: Site) -> str:

@@ -10,11 +10,14 @@ import contextlib
 import json
 import os
 import shutil
+import signal
 import sys
 from pathlib import Path
 
+from dd_lightning.errors import ExitCode
 from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.experiment.settings.experiment import Experiment
+from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.host.processes import THREAD_VARIABLES
 from dd_lightning.launch.jobs.learner_command import learner_identity
 from dd_lightning.launch.sites.site_file import (
@@ -23,9 +26,10 @@ from dd_lightning.launch.sites.site_file import (
     write_addresses,
     write_private,
 )
-from dd_lightning.scheduler import UNSENT
+from dd_lightning.scheduler import UNSENT, is_started_again
 
 COMMAND = (sys.executable, "-m", "dd_lightning.cli")
+STOP = "stop"  # a file in the site's folder: whoever runs the site there is to leave
 FULL_BYTES = 1 << 20  # a disk with less room counts as full
 
 
@@ -48,7 +52,8 @@ def show(text: str) -> None:
 class LocalSite:
     """One site on this machine. Its folder is made in `parent`."""
 
-    def __init__(self, file: SiteFile, parent: Path) -> None:
+    def __init__(self, file: SiteFile, parent: Path, interrupt: Interrupt) -> None:
+        self.interrupt = interrupt
         self.file = file  # `Updates` replaces it from another thread, so keep no copy.
         self.folder = parent.absolute() / file.stem
         self.copy = self.folder / f"{file.name}{SUFFIX}"
@@ -78,6 +83,15 @@ class LocalSite:
     def say(self, text: str) -> None:
         """Print a line with the site's name."""
         show(f"site {self.file.name}: {text}\n")
+
+    def is_told_to_end(self) -> bool:
+        """Return whether a signal or `join --stop` has come."""
+        return self.interrupt.requested or (self.folder / STOP).exists()
+
+    def code_of_leaving(self) -> int:
+        """Return the exit code of a site that was told to end."""
+        is_evicted = self.interrupt.signal == signal.SIGTERM and is_started_again(default=False)
+        return ExitCode.MOVED if is_evicted else ExitCode.INTERRUPTED
 
     def disk_problem(self) -> str:
         """Return what to tell the run if the site's disk is full, or else ""."""

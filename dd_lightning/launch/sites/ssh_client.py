@@ -42,12 +42,12 @@ class SshClient:
         self._command = shlex.split(command)
         self._destination = destination
 
-    def start(self, script: str, output: Path, tunnel: str, uses_master: bool) -> Child:
+    def start(self, script: str, output: Path, tunnels: list[str], uses_master: bool) -> Child:
         """Run a script at the destination.
 
         Args:
             output: a file in a private folder, which gets all that is printed.
-            tunnel: the argument of `-R` for each tunnel, with spaces between them.
+            tunnels: the argument of `-R` for each tunnel.
             uses_master: False makes a new connection even where the user has a shared one.
         """
         askpass = output.with_name(".askpass")
@@ -59,7 +59,7 @@ class SshClient:
         environment["DISPLAY"] = environment.get("DISPLAY") or "none"
         environment.pop("SSH_ASKPASS_REQUIRE", None)
         command = [*self._command, "-T", *(f"-o{option}" for option in OPTIONS)]
-        command += [word for forwarding in tunnel.split() for word in ("-R", forwarding)]
+        command += [word for tunnel in tunnels for word in ("-R", tunnel)]
         if not uses_master:
             command += ["-S", "none"]
         command += ["--", self._destination, REMOTE_SHELL]

@@ -7,19 +7,21 @@ keeps its part of each checkpoint.
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.experiment.run_files import KEYS, SYNCER_CONFIG
-from dd_lightning.experiment.running.restarts import RESTART, Restarts
+from dd_lightning.experiment.running.restarts import HAND_BACK, RESTART, Decision, Restarts
+from dd_lightning.experiment.running.supervisor import Job, Supervisor
 from dd_lightning.experiment.settings.tree import Settings
+from dd_lightning.host.ending import MOST_LEAVE_S, end_all
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.host.processes import Child, scrubbed_environment
+from dd_lightning.host.processes import Child, Process, scrubbed_environment
 from dd_lightning.launch.sites.site_file import FOLDER, write_private
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_checked
@@ -35,7 +37,6 @@ from dd_lightning.transport.keys import (
 from dd_lightning.version import __version__
 
 FORMAT = 1
-WATCH_S = 0.1
 HEAD = """\
 # SECRET: the key of the syncers of a dd_lightning run. Copy it to this syncer's machine alone, by a
 # way you trust, and keep it readable by its user only (chmod 600). There: dd-lightning join FILE
@@ -53,7 +54,7 @@ class SyncerFile(msgspec.Struct, frozen=True, kw_only=True):
     index: int
     count: int
     address: str  # at which the sites and the first syncer reach it
-    max_restarts: int | str
+    max_restarts: int | Literal["auto"]
     restart_after_s: float
     settings: dict[str, Any]  # as in the run's syncer.yaml
 
@@ -116,18 +117,44 @@ def run_syncer(path: Path, parent: Path, settings: Sequence[str], once: bool) ->
     file = read_struct(SyncerFile, values)
     folder = parent / f"syncer-{file.index}-{fingerprint(file.public.encode())[:8]}"
     command = _command(file, path, folder, settings)
-    restarts = Restarts(file.max_restarts, file.restart_after_s)  # type: ignore[arg-type]
+    restarts = None if once else Restarts(file.max_restarts, file.restart_after_s)
     with Interrupt() as interrupt:
-        while True:
-            child = Child(file.name, command, folder / "syncer.log", scrubbed_environment(1))
-            code = _wait(child, interrupt)
-            decision = restarts.after(code, had_started=child.said("listening") is not None)
-            ending = child.description() + (f" ({child.reason()})" if code > 0 else "")
-            if interrupt.requested or once or decision.what != RESTART:
-                print(ending, flush=True)
-                return code if code >= 0 else ExitCode.FAILED
-            print(f"{ending}; it is started again", flush=True)
-            time.sleep(decision.pause_s)
+        job = SyncerJob(file.name, command, folder / "syncer.log", restarts, interrupt)
+        code = Supervisor().supervise(job, lambda: interrupt.requested).code
+    return code if code >= 0 else ExitCode.FAILED
+
+
+@dataclass
+class SyncerJob(Job[Process]):
+    """The supervisor's backend for such a syncer. Without `restarts` it is started once."""
+
+    name: str
+    command: Sequence[str]
+    log: Path
+    restarts: Restarts | None
+    interrupt: Interrupt
+    _has_listened = False
+
+    def start(self) -> Process:
+        self._has_listened = False
+        return Child(self.name, self.command, self.log, scrubbed_environment(1))
+
+    def watch(self, process: Process) -> None:
+        if not self._has_listened and (address := process.said("listening")):
+            self._has_listened = True
+            print(f"{self.name} listens at {address}; its log is {self.log}", flush=True)
+
+    def end(self, process: Process) -> None:
+        """End only this syncer, which first waits until the run is saved."""
+        end_all([process], MOST_LEAVE_S)
+
+    def judge(self, process: Process, code: int, seconds: float) -> Decision:
+        decision = Decision(HAND_BACK, "", code)
+        if self.restarts is not None and not self.interrupt.requested:
+            decision = self.restarts.after(code, had_started=bool(process.said("listening")))
+        again = "; it is started again" if decision.what == RESTART else ""
+        print(process.ending() + again, flush=True)
+        return decision
 
 
 def _command(file: SyncerFile, path: Path, folder: Path, settings: Sequence[str]) -> list[str]:
@@ -145,19 +172,3 @@ def _command(file: SyncerFile, path: Path, folder: Path, settings: Sequence[str]
         *("--key", str(path), "--allow", str(folder / ALLOWED_FILE)),
         *("--config", str(folder / SYNCER_CONFIG), *words),
     ]
-
-
-def _wait(child: Child, interrupt: Interrupt) -> int:
-    """Return the exit code. A signal ends only this syncer, once the run is saved."""
-    was_told = has_listened = False
-    try:
-        while (code := child.wait(WATCH_S)) is None:
-            if not has_listened and (address := child.said("listening")):
-                has_listened = True
-                print(f"{child.name} listens at {address}; its log is {child.log}", flush=True)
-            if interrupt.requested and not was_told:
-                was_told = True
-                child.terminate()
-        return code
-    finally:
-        child.kill()

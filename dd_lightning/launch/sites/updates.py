@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import threading
-from collections.abc import Iterator
 from typing import Any
 
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
+from dd_lightning.host.waiting import repeating
 from dd_lightning.launch.sites.changes import ARGUMENTS, current_settings, trains_alike
 from dd_lightning.launch.sites.local_site import LocalSite
 from dd_lightning.launch.sites.site_file import (
@@ -105,29 +104,22 @@ class Updates:
                 self._uplink.report()  # the run names the problem, and waits for this site
             raise SettingError(f"{stale}, and join with it.")
 
-    @contextlib.contextmanager
-    def following(self) -> Iterator[None]:
+    def following(self) -> contextlib.AbstractContextManager[None]:
         """Take a new file that is copied over the given one, or that another `join` unpacks.
 
         Its address holds at once, and a new key restarts the learner. Its other settings are taken
         as the run's changes are.
         """
-        done = threading.Event()
         watches = (self._given, FileWatch(self._site.copy))
 
         def follow() -> None:
-            while not done.wait(FOLLOW_S):
-                try:
-                    for watch in watches:
-                        self._take(watch.new_file() or self._site.file)
-                except (SettingError, OSError) as error:
-                    self._site.say(f"its new file is not taken: {error}")
+            try:
+                for watch in watches:
+                    self._take(watch.new_file() or self._site.file)
+            except (SettingError, OSError) as error:
+                self._site.say(f"its new file is not taken: {error}")
 
-        threading.Thread(target=follow, name="site-file", daemon=True).start()
-        try:
-            yield
-        finally:
-            done.set()
+        return repeating(follow, FOLLOW_S)
 
     def _take(self, file: SiteFile) -> None:
         """Switch to a site file if it differs from the present one. Raises SettingError."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
@@ -9,9 +10,10 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
+from dd_lightning.experiment.running.restarts import Restarts
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.launch.clusters.engine import RunProcesses
-from dd_lightning.launch.clusters.slurm_scripts import FATE, BatchScripts, sbatch_options
+from dd_lightning.launch.clusters.slurm_scripts import FATE, FATE_FILE, BatchScripts, sbatch_options
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit
@@ -81,10 +83,12 @@ def test_what_sigterm_means(tmp_path, shown, fate, code):
 
 
 def ray_job(folder, code):
-    from dd_lightning.launch.clusters.ray_jobs import Job
+    from dd_lightning.launch.clusters.ray_jobs import RayJob
 
     command = [sys.executable, "-S", "-c", f"print('started'); raise SystemExit({code})"]
-    return Job("learner 0", command, folder / "log", 1, "", ended=folder / "ended", pause_s=0.0)
+    return RayJob(
+        "learner 0", command, folder / "log", 1, "", Restarts("auto", 0.0), {}, folder / "ended"
+    )
 
 
 @pytest.mark.parametrize(("code", "starts"), [(0, 1), (2, 1), (130, 1), (1, 5)])
@@ -117,3 +121,28 @@ def test_a_learner_with_gpus_gets_cpus_unless_it_names_some(tmp_path):
     for more, cpus in [({}, 4), ({"cpus_per_task": 2}, 2), ({"cpus_per_gpu": 8}, None)]:
         values["launcher"]["learner"] = {"gpus_per_node": 2, **more}
         assert scripts_of(tmp_path, values).options("learner").get("cpus_per_task") == cpus
+
+
+@pytest.mark.parametrize(
+    ("step", "fate", "code", "recorded"),
+    [
+        ("exit 1", "echo requeued", 75, ""),
+        ("exit 75", "echo preempted", 75, ""),
+        ("exit 1", "echo cancelled; exit 1", 130, "130"),
+        ("kill -KILL $PPID", "echo requeued", 75, ""),
+        ("kill -KILL $PPID", "echo running; exit 1", 137, "137"),
+    ],
+)
+def test_a_slurm_job_records_its_end_only_if_it_will_not_return(
+    tmp_path, step, fate, code, recorded
+):
+    (tmp_path / "slurm").mkdir()
+    commands = {"srun": step, "scontrol": 'echo "$@" > "$0.asked"', f"slurm/{FATE_FILE}": fate}
+    for name, text in commands.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    script = scripts_of(tmp_path, resolved("launcher=slurm")).learner()
+    own = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SLURM_ARRAY_TASK_ID": "0"}
+    done = subprocess.run(["bash", "-c", script], env=os.environ | own, timeout=60)
+    assert (done.returncode, (tmp_path / "jobs/learner-0").read_text().strip()) == (code, recorded)
+    assert (tmp_path / "scontrol.asked").exists() == ("preempted" in fate)

@@ -7,7 +7,7 @@ import torch
 
 from dd_lightning.experiment.training.learner import inner_of
 from dd_lightning.host import cores, gpus
-from dd_lightning.launch.jobs.devices import devices_of
+from dd_lightning.launch.jobs.devices import deal_evenly, visible_gpus
 from tests.small_models import small
 
 pytestmark = pytest.mark.unit
@@ -24,9 +24,12 @@ def test_amds_variable_is_divided_and_set(monkeypatch, tmp_path):
     monkeypatch.setattr(gpus, "ROOT", tmp_path)
     monkeypatch.setenv(gpus.AMD_GPUS, "4,5,6,7")
     monkeypatch.setenv(gpus.GPUS, "0,1")
-    assert devices_of(1, 2) == {gpus.GPUS: "5,7", gpus.AMD_GPUS: "5,7"}
+    assert gpus.showing_only(deal_evenly(1, 2, visible_gpus())) == {
+        gpus.GPUS: "5,7",
+        gpus.AMD_GPUS: "5,7",
+    }
     os.makedirs(tmp_path / "dev/nvidia0")
-    assert devices_of(1, 2) == {gpus.GPUS: "1"}
+    assert gpus.showing_only(deal_evenly(1, 2, visible_gpus())) == {gpus.GPUS: "1"}
 
 
 def test_the_ranks_wait_longer_for_a_larger_model():

@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -12,20 +12,23 @@ from dd_lightning.errors import ExitCode
 from dd_lightning.experiment.running.restarts import GIVE_UP, MOST_FAILED_STARTS, RESTART, Restarts
 from dd_lightning.experiment.running.supervisor import Supervisor
 from dd_lightning.experiment.settings.tree import check_settings
+from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.host.logs import failure_reason
 from dd_lightning.launch.clusters.engine import RunProcesses
 from dd_lightning.launch.clusters.slurm_scripts import FATE_FILE, BatchScripts
-from dd_lightning.launch.sites.runner import SiteRunner
+from dd_lightning.launch.sites import site_learner
+from dd_lightning.launch.sites.local_site import LocalSite
+from dd_lightning.launch.sites.syncer_file import SyncerJob
 from dd_lightning.transport.addresses import free_pair
 from tests.unit.test_launch_settings import resolved
+from tests.unit.test_launch_supervision_rules import Jobs
 
 pytestmark = pytest.mark.unit
 
 
 def starts_here(settings, code, folder):
-    supervisor, starts = Supervisor(settings.max_restarts, 0.0), 1
-    supervisor.started("learner 0")
-    while supervisor.ended("learner 0", code, 0.0)[0] == RESTART:
+    jobs, starts = Jobs("learner 0", max_restarts=settings.max_restarts, restart_after_s=0.0), 1
+    while jobs.ends("learner 0", code).what == RESTART and jobs.running_at(0.0):
         starts += 1
     return starts
 
@@ -44,19 +47,31 @@ def starts_on_slurm(settings, code, folder):
 
 
 def starts_on_ray(settings, code, folder):
-    from dd_lightning.launch.clusters.ray_jobs import Job
+    from dd_lightning.launch.clusters.ray_jobs import RayJob
 
-    command, most = ["sh", "-c", f"echo started; exit {code}"], settings.launcher.max_restarts
-    Job("learner 0", command, folder / "ray.log", 1, "", pause_s=0.0, max_restarts=most).run()
+    restarts = Restarts(settings.launcher.max_restarts, 0.0)
+    RayJob("learner 0", crashing(code), folder / "ray.log", 1, "", restarts).run()
     return (folder / "ray.log").read_text().count("started")
 
 
 def starts_at_a_site(settings, code, folder):
-    file = SimpleNamespace(name="a", stem="a", settings=settings.values, own={})
-    runner = SiteRunner(file, folder, 0.0, SimpleNamespace(requested=False), None)
-    runner._uplink, runner._start = Mock(changes={}), Mock(return_value=(code, "the cause"))
-    runner._start_until_over()
-    return runner._start.call_count
+    file = SimpleNamespace(name="a", stem="a")
+    site = LocalSite(file, folder, Interrupt())
+    updates = Mock(experiment=settings.experiment, must_restart=False)
+    with patch.object(site_learner, "learner_command", return_value=(crashing(code), {})):
+        site_learner.SiteLearner(site, Mock(), updates).run(once=False)
+    return (site.learner_folder / "learner.log").read_text().count("started")
+
+
+def starts_as_a_further_syncer(settings, code, folder):
+    restarts = Restarts(settings.launcher.max_restarts, 0.0)
+    job = SyncerJob("syncer 1", crashing(code), folder / "syncer.log", restarts, Interrupt())
+    assert Supervisor().supervise(job).code == code
+    return (folder / "syncer.log").read_text().count("started")
+
+
+def crashing(code):
+    return ["sh", "-c", f"echo started; exit {code}"]
 
 
 @pytest.mark.slow
@@ -83,13 +98,14 @@ def test_the_ranks_of_a_ray_node_keep_their_exit_code(script, code):
 def test_all_launchers_start_a_learner_equally_often(most, code, starts, tmp_path):
     words = ("launcher=slurm", f"launcher.max_restarts={most}", "launcher.restart_after_s=0")
     settings = check_settings(resolved(*words))
-    for count in (starts_here, starts_on_slurm, starts_on_ray, starts_at_a_site):
+    elsewhere = (starts_on_slurm, starts_on_ray, starts_at_a_site, starts_as_a_further_syncer)
+    for count in (starts_here, *elsewhere):
         assert count(settings, code, tmp_path) == starts, count.__name__
 
 
 def test_a_month_of_rare_crashes_is_no_loop():
     restarts = Restarts("auto", 1.0)
-    assert {restarts.after_seconds(1, 3600)[::2] for _ in range(720)} == {(RESTART, 1.0)}
+    assert {restarts.after_seconds(1, 3600)[::3] for _ in range(720)} == {(RESTART, 1.0)}
 
 
 def test_evictions_use_up_no_restarts():

@@ -5,8 +5,8 @@ import pytest
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.settings.tree import check_settings
-from dd_lightning.launch.clusters.engine import ended_jobs, learner_job, syncer_job
-from dd_lightning.launch.clusters.other_syncers import OtherSyncers
+from dd_lightning.launch.clusters.exit_codes import code_file
+from dd_lightning.launch.clusters.head import HeadPlace
 from dd_lightning.launch.clusters.syncer_job import syncer_options
 from dd_lightning.launch.jobs.syncers import syncer_arguments
 from dd_lightning.syncer.settings import parse
@@ -59,11 +59,23 @@ def test_a_job_asks_for_the_memory_of_its_part():
 
 
 def test_a_job_that_has_failed_for_good_fails_the_run(tmp_path):
-    others = OtherSyncers(check_settings(resolved("launcher=slurm", "syncers=3")), tmp_path)
+    head = HeadPlace(check_settings(resolved("launcher=slurm", "syncers=3")), tmp_path, print)
     (tmp_path / "jobs").mkdir()
-    syncer_job(tmp_path, 1).touch()
-    learner_job(tmp_path, "0").write_text("0")
-    assert others.running() == [1, 2] and ended_jobs(tmp_path, ["0"]) == [0]
-    syncer_job(tmp_path, 2).write_text("1\n")
+    code_file(tmp_path, "syncer 1").touch()
+    code_file(tmp_path, "learner 0").write_text("0")
+    head.sleep(0)
+    assert head.expects_learners()
+    code_file(tmp_path, "syncer 2").write_text("1\n")
     with pytest.raises(OSError, match="syncer 2 has ended with exit code 1"):
-        others.watch(0)
+        head.sleep(0)
+
+
+def test_the_head_expects_learners_until_all_jobs_have_ended_also_added_ones(tmp_path):
+    head = HeadPlace(check_settings(resolved("launcher=slurm", "learners=1")), tmp_path, print)
+    (tmp_path / "jobs").mkdir()
+    code_file(tmp_path, "learner 0").write_text("1")
+    with pytest.raises(OSError, match="every learner has failed"):
+        head.expects_learners()
+    for text, expects in (("", True), ("0\n", False)):
+        code_file(tmp_path, "learner 7").write_text(text)
+        assert head.expects_learners() == expects

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from dd_lightning.errors import SettingError
-from dd_lightning.launch.clusters.engine import forget_jobs
+from dd_lightning.launch.clusters.exit_codes import forget_jobs
 from dd_lightning.launch.sites.home import add_site
 from dd_lightning.launch.sites.site_file import SiteFile, site_path
 from dd_lightning.settings.yaml_files import read_stored

@@ -23,7 +23,7 @@ from dd_lightning.launch.resuming.extension import (
 )
 from dd_lightning.launch.resuming.resumed_changes import check_changed_task, completed, record
 from dd_lightning.launch.sites.changes import current_settings, write_changes
-from dd_lightning.launch.sites.home import HomeHost
+from dd_lightning.launch.sites.home import HomePlace
 from dd_lightning.launch.sites.site_file import site_path, write_site_file
 from dd_lightning.launch.sweep import read_run
 from dd_lightning.records.site_reports import SiteReports
@@ -231,7 +231,7 @@ def test_a_rate_that_the_module_has_lowered_outlives_a_plain_restart(tmp_path):
 )
 def test_the_run_waits_for_sites_that_have_left_before_its_end(tmp_path, codes, waits):
     write_run(tmp_path, SITES)
-    host = HomeHost(settings_of(SITES), tmp_path, print)
+    host = HomePlace(settings_of(SITES), tmp_path, print)
     host.sleep(0)
     for name, code in zip(SITES, codes, strict=True):
         SiteReports(tmp_path, print).take(name, {"exit_code": code})
@@ -242,7 +242,7 @@ def test_a_resume_invites_a_revoked_site_only_once_it_has_a_new_key(tmp_path):
     write_run(tmp_path, SITES)
     revoke_keys(tmp_path / "keys", ["a"])
     said = []
-    host = HomeHost(settings_of(SITES), tmp_path, said.append)
+    host = HomePlace(settings_of(SITES), tmp_path, said.append)
     host.sleep(0)
     assert "site a gets no file: its key was revoked" in said
     assert "join a.site" not in str(said)

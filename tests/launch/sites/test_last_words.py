@@ -1,12 +1,14 @@
 """What a site says at its end, after what the syncer has told its learner."""
 
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 from dd_lightning.errors import ExitCode, SettingError
+from dd_lightning.host.interrupt import Interrupt
+from dd_lightning.launch.sites.local_site import LocalSite
 from dd_lightning.launch.sites.runner import SiteRunner
+from dd_lightning.launch.sites.site_learner import SiteLearner
 from dd_lightning.learner.attachment import Attachment
 from dd_lightning.protocol.messages import Released
 from tests.sites import write_run
@@ -15,16 +17,19 @@ pytestmark = pytest.mark.unit
 
 
 @pytest.fixture
-def end_site(tmp_path, caplog):
+def end_site(tmp_path, caplog, monkeypatch):
     file = write_run(tmp_path, ["a"])["a"]
 
+    def finish(learner, once):
+        learner.show(caplog.text)
+        return ExitCode.FINISHED, ""
+
     def end(lost_steps):
-        runner = SiteRunner(file, tmp_path, 0.0, SimpleNamespace(requested=False), None)
+        runner = SiteRunner(LocalSite(file, tmp_path, Interrupt()), 0.0, None)
         runner._uplink = Mock(status={}, changes={})
-        runner._start = Mock(return_value=(ExitCode.FINISHED, ""))
+        monkeypatch.setattr(SiteLearner, "run", finish)
         released = Released(generation=1, lost_steps=lost_steps)
         Attachment.take(Mock(lacking={}), Mock(message=released))
-        runner._show(caplog.text)
         return runner._run(once=True)
 
     return end

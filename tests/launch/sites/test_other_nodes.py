@@ -4,6 +4,7 @@ import pytest
 
 from dd_lightning.errors import ExitCode
 from dd_lightning.host.interrupt import Interrupt
+from dd_lightning.launch.sites.local_site import LocalSite
 from dd_lightning.launch.sites.runner import SiteRunner
 from dd_lightning.launch.sites.site_file import FileWatch
 from dd_lightning.launch.sites.uplink import Uplink
@@ -17,7 +18,7 @@ def test_a_second_node_finds_the_syncers_address_in_its_own_folder(tmp_path, mon
     file = write_run(tmp_path / "run", ["a", "b"])["a"]
     for name, value in {"TORCHELASTIC_RUN_ID": "x", "WORLD_SIZE": "2", "RANK": "1"}.items():
         monkeypatch.setenv(name, value)
-    runner = SiteRunner(file, tmp_path / "disk", 0, None, None)
+    runner = SiteRunner(LocalSite(file, tmp_path / "disk", Interrupt()), 0, None)
     runner.site.folder.mkdir(parents=True)
     runner.site.unpack()
     assert Ports.read(runner.site.folder / "syncer").address == file.address
@@ -33,7 +34,9 @@ def test_a_second_node_ends_as_the_first_that_hands_in_saved_work(
     file = write_run(tmp_path / "run", ["a", "b"])["a"]
     for name, value in {"TORCHELASTIC_RUN_ID": "x", "WORLD_SIZE": "2", "RANK": "1"}.items():
         monkeypatch.setenv(name, value)
-    runner = SiteRunner(file, tmp_path / "disk", 0, Interrupt(), FileWatch(tmp_path / "a.site"))
+    runner = SiteRunner(
+        LocalSite(file, tmp_path / "disk", Interrupt()), 0, FileWatch(tmp_path / "a.site")
+    )
     unsent = runner.site.folder / "learners" / "a" / "unsent.pt"
     unsent.parent.mkdir(parents=True)
     unsent.touch()

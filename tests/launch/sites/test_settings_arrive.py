@@ -26,8 +26,10 @@ from dd_lightning.experiment.training.task import build_data
 from dd_lightning.launch.commands import launch
 from dd_lightning.launch.jobs.learner_command import learner_command
 from dd_lightning.launch.jobs.syncers import syncer_arguments
-from dd_lightning.launch.sites.home import HomeHost
+from dd_lightning.launch.sites.home import HomePlace
+from dd_lightning.launch.sites.local_site import LocalSite
 from dd_lightning.launch.sites.runner import SiteRunner
+from dd_lightning.launch.sites.scheduler_job import SchedulerJob
 from dd_lightning.launch.sites.site_file import (
     OF_A_PLAN,
     SiteFile,
@@ -125,7 +127,7 @@ def runner_of(run, way, settings):
         file = file.overridden(parse_entry(typed(settings)))
     else:
         file = write_site_file(run, resume(run, *typed(settings, "launcher.sites.a.")).values, "a")
-    runner = SiteRunner(file, run.parent, 0, Mock(requested=False), Mock())
+    runner = SiteRunner(LocalSite(file, run.parent, Mock(requested=False)), 0, Mock())
     runner.site.folder.mkdir()
     runner.site.unpack()
     return runner
@@ -262,7 +264,8 @@ def test_the_way_to_the_syncer_and_the_share_of_the_data(run, way):
 def test_the_scheduler_of_a_site(run, way, engine, monkeypatch):
     scheduler = Mock(states=dict)
     monkeypatch.setattr("dd_lightning.launch.sites.scheduler_job.engine_of", lambda *_: scheduler)
-    runner_of(run, way, {f"{engine}.nodes": 3, "setup": "activate"})._submit()
+    runner = runner_of(run, way, {f"{engine}.nodes": 3, "setup": "activate"})
+    SchedulerJob(runner.site, Mock()).run(runner._updates.experiment)
     launcher = scheduler.submit.call_args.args[0].launcher
     assert (launcher.name, launcher.learner, launcher.setup) == (engine, {"nodes": 3}, "activate")
 
@@ -272,7 +275,7 @@ def test_the_launcher_logs_in_to_the_new_host(run, monkeypatch):
     write_run(run, {"a": {"ssh": "old.invalid", "workdir": "/old"}, "b": {}})
     settings = resume(run, *typed(SSH, "launcher.sites.a."), *typed(HOME))
     write_addresses(run, [ADDRESS])
-    HomeHost(settings, run, print)._invite(ATTACH)
+    HomePlace(settings, run, print)._invite(ATTACH)
     command, (script,) = child.call_args.args[1], child.return_value.tell.call_args.args
     assert (command[0], command[-2]) == ("other-ssh", "new.invalid") and "-R" in command
     assert "/new/place" in script and "activate_new" in script

@@ -18,8 +18,9 @@ from typing import Any
 
 from dd_lightning.experiment.settings.chaos import FaultPlan
 from dd_lightning.experiment.settings.faults import BY_LEARNER, BY_SIGNAL, KINDS, Fault
-from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, append, pause
+from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, append
 from dd_lightning.experiment.training.faults.poisoning import Poisoning
+from dd_lightning.host.processes import pause
 from dd_lightning.learner.lightning import LightningModule, Trainer
 from dd_lightning.learner.loops.trainer_loops import UncopiedCallback
 from dd_lightning.records.tape_parts import NewRows
