@@ -30,8 +30,8 @@ from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.extras import how_to_install
 from dd_lightning.host.gpus import about_unusable_gpus, sign_of_gpus, usable_gpus
-from dd_lightning.host.processes import THREAD_VARIABLES
 from dd_lightning.protocol.config import Timeouts
+from dd_lightning.supervision.processes import THREAD_VARIABLES
 
 ENGINES = {  # its command, and what it is for
     "slurm": ("sbatch", "launcher=slurm"),

@@ -21,19 +21,19 @@ from dd_lightning.experiment.running.roles import (
 )
 from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.host.ending import (
-    AT_SECOND_CTRL_C,
-    end_all,
-    end_learners,
-    kill_learners,
-)
-from dd_lightning.host.processes import Child, ChildFailed, leave_at_once
 from dd_lightning.host.waiting import wait_until
 from dd_lightning.lab.chaos.injector import RunChaos, SmallDisk
 from dd_lightning.lab.report.page import report_run
 from dd_lightning.launch.jobs.starter import ProcessStarter
 from dd_lightning.launch.sweep import put_aside
 from dd_lightning.scheduler import is_started_again
+from dd_lightning.supervision.ending import (
+    AT_SECOND_CTRL_C,
+    end_all,
+    end_learners,
+    kill_learners,
+)
+from dd_lightning.supervision.processes import Child, ChildFailed, leave_at_once
 from dd_lightning.syncer.folder import read_started
 
 KILL_MARGIN_S = 0.5  # beyond timeouts.shutdown

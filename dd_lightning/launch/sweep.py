@@ -54,7 +54,6 @@ from dd_lightning.experiment.settings.site_settings import with_sites
 from dd_lightning.experiment.settings.study import StudyPlan
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.files import naming_errors, taking_turns, write_atomically
-from dd_lightning.host.forks import PR_SET_PDEATHSIG
 from dd_lightning.host.locks import lock, try_lock
 from dd_lightning.lab.report.code_versions import edited_since
 from dd_lightning.lab.report.measures import as_list, more_is_better, read_job, with_task_directions
@@ -77,6 +76,7 @@ from dd_lightning.settings.nested import flatten, merged
 from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored, write_stored
+from dd_lightning.supervision.forks import PR_SET_PDEATHSIG
 from dd_lightning.syncer.history import UNDONE
 from dd_lightning.version import __version__
 

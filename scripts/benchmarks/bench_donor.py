@@ -41,14 +41,14 @@ from msgspec.structs import replace
 from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.task import build_data
-from dd_lightning.host.ending import end_all
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.host.processes import Child, scrubbed_environment
 from dd_lightning.launch.jobs.starter import ProcessStarter
 from dd_lightning.learner.inner_state import InnerState
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.learner.values import ModelValues
 from dd_lightning.protocol.messages import Inner, Join, StateChunk, StateReceived, Welcome
+from dd_lightning.supervision.ending import end_all
+from dd_lightning.supervision.processes import Child, scrubbed_environment
 from dd_lightning.transport.learner_channel import LearnerChannel
 from dd_lightning.transport.rendezvous import lookup
 

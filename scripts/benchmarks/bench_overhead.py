@@ -44,14 +44,14 @@ from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.settings.launcher import parse_listen
 from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.experiment.training.task import build_data, build_module
-from dd_lightning.host.ending import end_all
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.host.processes import Child
 from dd_lightning.launch.jobs.starter import ProcessStarter, proxy_host
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.records import read_tape
 from dd_lightning.records.summary import BYTES_PER_PARAMETER
 from dd_lightning.records.tape import TAPE
+from dd_lightning.supervision.ending import end_all
+from dd_lightning.supervision.processes import Child
 
 OVERRIDES = [
     "experiment=demo",

@@ -9,8 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from dd_lightning.host.processes import scrubbed_environment
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.supervision.processes import scrubbed_environment
 from dd_lightning.transport.addresses import free_pair
 from tests.conformance.learner_job import DIED, main
 from tests.forked import Forked

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.host.processes import scrubbed_environment
+from dd_lightning.supervision.processes import scrubbed_environment
 from tests.conformance.flat_job import RANKS
 from tests.conformance.jobs import JOB_S
 from tests.forked import Forked

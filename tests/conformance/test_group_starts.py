@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from dd_lightning.host.processes import scrubbed_environment
+from dd_lightning.supervision.processes import scrubbed_environment
 from dd_lightning.transport.addresses import free_pair
 from tests.conformance.jobs import JOB, JOB_S, ROOT, run, said, start_by_lightning
 

@@ -11,8 +11,8 @@ import pytest
 
 from dd_lightning.experiment.settings.chaos import may_mount
 from dd_lightning.experiment.training.faults.orders import resume
-from dd_lightning.host.processes import pause
 from dd_lightning.lab.chaos.injector import SmallDisk
+from dd_lightning.supervision.processes import pause
 
 pytestmark = pytest.mark.integration
 needs_root = pytest.mark.skipif(not may_mount(), reason="mounts a tmpfs: Linux and root")

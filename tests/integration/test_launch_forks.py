@@ -10,8 +10,8 @@ import time
 import psutil
 import pytest
 
-from dd_lightning.host.forks import PYTHON, ForkServer
-from dd_lightning.host.processes import Child, scrubbed_environment
+from dd_lightning.supervision.forks import PYTHON, ForkServer
+from dd_lightning.supervision.processes import Child, scrubbed_environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 TIMEOUT_S = 60.0
@@ -115,8 +115,8 @@ def test_forks_end_when_the_launcher_is_killed(tmp_path):
     code = f"""
 import sys
 from pathlib import Path
-from dd_lightning.host.processes import Child
-from dd_lightning.host.forks import PYTHON, ForkServer
+from dd_lightning.supervision.processes import Child
+from dd_lightning.supervision.forks import PYTHON, ForkServer
 server = ForkServer([], {{}})
 assert server.is_ready({TIMEOUT_S})
 Path("wait.py").write_text({WAIT!r})

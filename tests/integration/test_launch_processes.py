@@ -9,8 +9,8 @@ import time
 import psutil
 import pytest
 
-from dd_lightning.host.ending import end_all
-from dd_lightning.host.processes import SCRUBBED, Child, scrubbed_environment
+from dd_lightning.supervision.ending import end_all
+from dd_lightning.supervision.processes import SCRUBBED, Child, scrubbed_environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 TIMEOUT_S = 60.0
@@ -84,7 +84,7 @@ def test_grandchildren_end_too(start):
 def test_children_end_when_the_launcher_is_killed(start, tmp_path):
     launcher = start(
         "from pathlib import Path; import sys\n"
-        "from dd_lightning.host.processes import Child\n"
+        "from dd_lightning.supervision.processes import Child\n"
         f"log = Path({str(tmp_path / 'x.log')!r})\n"
         f"c = Child('x', [sys.executable, '-c', {WAIT!r}], log, {{}})\n"
         f"print('pid', c.pid, flush=True)\n{WAIT}",

@@ -18,9 +18,9 @@ from omegaconf import OmegaConf
 
 from dd_lightning.errors import REPLACED
 from dd_lightning.experiment.settings.tree import check_settings
-from dd_lightning.host.processes import Child, scrubbed_environment
 from dd_lightning.launch.local import run_locally
 from dd_lightning.records.tape import TapeWriter
+from dd_lightning.supervision.processes import Child, scrubbed_environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 END_TIMEOUT_S = 90

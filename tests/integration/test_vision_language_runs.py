@@ -17,7 +17,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
-from dd_lightning.host.processes import scrubbed_environment
+from dd_lightning.supervision.processes import scrubbed_environment
 from dd_lightning.tasks.vision_language import VisionLanguageModule
 from dd_lightning.tasks.vision_language.datamodule import Sample, to_batch
 from tests.chaos_runs import COMMAND

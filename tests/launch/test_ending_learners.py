@@ -11,10 +11,10 @@ from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
 from dd_lightning.experiment.settings.tree import check_settings
-from dd_lightning.host.ending import end_learners
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.host.processes import Child
 from dd_lightning.launch.clusters.engine import RunProcesses
+from dd_lightning.supervision.ending import end_learners
+from dd_lightning.supervision.processes import Child
 from tests.support.ray_cluster import ray_environment
 from tests.syncer_process import until
 

@@ -12,7 +12,7 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning.pytorch.plugins.io import TorchCheckpointIO
 
 from dd_lightning.experiment.training.learner import Checkpoints
-from dd_lightning.host.logs import TRACEBACK, failure_reason
+from dd_lightning.supervision.logs import TRACEBACK, failure_reason
 
 pytestmark = pytest.mark.unit
 FULL = OSError(errno.ENOSPC, "No space left on device")

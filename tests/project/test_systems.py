@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from dd_lightning import SettingError, cli
-from dd_lightning.host import forks
+from dd_lightning.supervision import forks
 
 pytestmark = pytest.mark.unit
 

@@ -14,9 +14,8 @@ pytestmark = pytest.mark.unit
 ROOT = Path(__file__).parents[2]
 LEVELS = (  # a package may import packages of the levels above its own line
     {"stored"},
-    {"settings"},
-    {"host"},
-    {"algorithm", "autoload"},
+    {"host", "settings"},
+    {"algorithm", "autoload", "supervision"},
     {"protocol"},
     {"records", "transport", "hub_models"},
     {"learner", "syncer"},

@@ -7,8 +7,8 @@ import os
 import pytest
 from hydra.core.global_hydra import GlobalHydra
 
-from dd_lightning.host import processes
 from dd_lightning.launch.commands.launch import main
+from dd_lightning.supervision import processes
 
 pytestmark = pytest.mark.unit
 

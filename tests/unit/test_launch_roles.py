@@ -9,10 +9,10 @@ import zipfile
 import pytest
 
 from dd_lightning.experiment.settings.tree import check_settings
-from dd_lightning.host.logs import DataProgress
-from dd_lightning.host.processes import Child
 from dd_lightning.launch.jobs.preparation import await_check
 from dd_lightning.launch.jobs.starter import ProcessStarter
+from dd_lightning.supervision.logs import DataProgress
+from dd_lightning.supervision.processes import Child
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

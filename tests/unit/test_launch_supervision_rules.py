@@ -11,7 +11,11 @@ import pytest
 
 from dd_lightning.errors import ExitCode
 from dd_lightning.experiment.running.jobs import RunJobs
-from dd_lightning.experiment.running.restarts import (
+from dd_lightning.host import interrupt as signals
+from dd_lightning.host.interrupt import Interrupt
+from dd_lightning.protocol.safeguards.health import KEPT_OUT
+from dd_lightning.supervision.processes import Process
+from dd_lightning.supervision.restarts import (
     CRASH_LOOP,
     DONE,
     GIVE_UP,
@@ -20,11 +24,7 @@ from dd_lightning.experiment.running.restarts import (
     RESTART,
     Restarts,
 )
-from dd_lightning.experiment.running.supervisor import Job, Supervisor
-from dd_lightning.host import interrupt as signals
-from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.host.processes import Process
-from dd_lightning.protocol.safeguards.health import KEPT_OUT
+from dd_lightning.supervision.supervisor import Job, Supervisor
 
 pytestmark = pytest.mark.unit
 KILLED = -9

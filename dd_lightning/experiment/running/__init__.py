@@ -1,5 +1,5 @@
 """What every run goes through, be it simulated or real, and wherever its processes are.
 
-`supervisor` keeps jobs going by the policy of `restarts`. `course` takes a run from its start to
-its end, `view` shows it meanwhile, and `finish` writes what has happened.
+`course` takes a run from its start to its end, and supervises its `jobs` with the help of
+`attendance`. `view` shows the run meanwhile, and `finish` writes what has happened.
 """

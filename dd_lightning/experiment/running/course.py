@@ -18,7 +18,6 @@ from dd_lightning.errors import NO_QUORUM, UNSAVED
 from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.running.finish import finish_run
 from dd_lightning.experiment.running.jobs import RunJobs
-from dd_lightning.experiment.running.restarts import DONE, GIVE_UP, LEFT, RESTART
 from dd_lightning.experiment.running.roles import (
     EVALUATOR,
     PROXY,
@@ -26,16 +25,17 @@ from dd_lightning.experiment.running.roles import (
     learner_role,
     syncer_index,
 )
-from dd_lightning.experiment.running.supervisor import Ended
 from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.host.ending import patience_with
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.host.patience import WRITTEN_BYTES, Patience
-from dd_lightning.host.processes import ChildFailed, Process
 from dd_lightning.host.waiting import POLL_S
 from dd_lightning.records.data_account import read_account
 from dd_lightning.records.tape import TAPE, read_recent
+from dd_lightning.supervision.ending import patience_with
+from dd_lightning.supervision.patience import WRITTEN_BYTES, Patience
+from dd_lightning.supervision.processes import ChildFailed, Process
+from dd_lightning.supervision.restarts import DONE, GIVE_UP, LEFT, RESTART
+from dd_lightning.supervision.supervisor import Ended
 
 
 @dataclass(slots=True)

@@ -13,13 +13,13 @@ from pathlib import Path
 
 from dd_lightning.errors import REPLACED, ExitCode
 from dd_lightning.experiment.running.attendance import FOLLOWED_LINES, Attendance
-from dd_lightning.experiment.running.restarts import GIVE_UP, RESTART, Decision, Restarts
 from dd_lightning.experiment.running.roles import EVALUATOR, LEARNER_PREFIX, PROXY, syncer_index
-from dd_lightning.experiment.running.supervisor import Job, Supervisor
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.host.processes import Process
 from dd_lightning.records.tape import TAPE
 from dd_lightning.records.tape_parts import NewRows, uncompressed
+from dd_lightning.supervision.processes import Process
+from dd_lightning.supervision.restarts import GIVE_UP, RESTART, Decision, Restarts
+from dd_lightning.supervision.supervisor import Job, Supervisor
 
 RESTART_NICE = 10  # until a process has joined again, so that its imports slow nobody's steps
 TOLD_EARLY = (-signal.SIGTERM, -signal.SIGINT)  # exit codes of one that had no handlers yet

@@ -51,7 +51,6 @@ from dd_lightning.experiment.training.task import (
 from dd_lightning.experiment.training.task_cautions import TaskCautions, learner_cautions
 from dd_lightning.experiment.training.task_trainer import is_plain, task_trainer
 from dd_lightning.files import write_atomically
-from dd_lightning.host.processes import leave_at_once
 from dd_lightning.learner.checkpoints import newest_whole, remove, remove_unfinished
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.process.machine import STATE_BYTES
@@ -62,6 +61,7 @@ from dd_lightning.scheduler import DEVICES, is_started_again
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.supervision.processes import leave_at_once
 
 log = logging.getLogger(__name__)
 SLOWEST_STORAGE = 50e6  # bytes a second

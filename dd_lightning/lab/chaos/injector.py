@@ -31,8 +31,8 @@ from dd_lightning.experiment.settings.faults import (
     proxy_command,
 )
 from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, append
-from dd_lightning.host.processes import Process
 from dd_lightning.records.tape_parts import NewRows
+from dd_lightning.supervision.processes import Process
 
 log = logging.getLogger(__name__)
 

@@ -17,10 +17,10 @@ from pathlib import Path
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.extras import how_to_install
-from dd_lightning.host.ending import end_all
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.host.processes import Child, scrubbed_environment
 from dd_lightning.lab.report.aim_view import Shown, aim_pages, shown_of
+from dd_lightning.supervision.ending import end_all
+from dd_lightning.supervision.processes import Child, scrubbed_environment
 from dd_lightning.transport.addresses import free_pair
 
 WATCH_S = 0.2

@@ -20,7 +20,6 @@ from torch import Tensor
 
 from dd_lightning.experiment.running.roles import syncer_role
 from dd_lightning.experiment.training.evaluator import Evaluator
-from dd_lightning.host.processes import Process
 from dd_lightning.lab.simulate.network import VirtualNetwork, VirtualSyncerChannel
 from dd_lightning.lab.simulate.shards import FirstChannel, FurtherChannel, Rack, VirtualLink
 from dd_lightning.lab.simulate.time import SYNCER_NEXT, Actor, RandomState
@@ -29,6 +28,7 @@ from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.defaults.merge_choice import expected_s
 from dd_lightning.protocol.defaults.merge_cost import MergeCost
 from dd_lightning.protocol.layout import Layout
+from dd_lightning.supervision.processes import Process
 from dd_lightning.syncer.command import EXIT_CODES
 from dd_lightning.syncer.folder import Disk
 from dd_lightning.syncer.module import Bell, Merged

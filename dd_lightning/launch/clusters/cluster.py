@@ -26,7 +26,6 @@ from dd_lightning.experiment.running.roles import SYNCER
 from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.host.logs import failure_reason
 from dd_lightning.host.waiting import POLL_S, wait_until
 from dd_lightning.launch.clusters.engine import Engine, JobStates, NoAnswer, RunProcesses
 from dd_lightning.launch.clusters.exit_codes import failed_jobs, forget_jobs
@@ -35,6 +34,7 @@ from dd_lightning.launch.jobs.preparation import make_data
 from dd_lightning.launch.jobs.syncers import saving_s
 from dd_lightning.launch.sweep import read_status
 from dd_lightning.records.tape import SUMMARY, TAPE
+from dd_lightning.supervision.logs import failure_reason
 
 RUNNING = "running"  # an outcome: the launcher has left, the run goes on
 STOP_S = 60.0  # from "end the run" until its jobs are ended the hard way

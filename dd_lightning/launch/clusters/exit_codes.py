@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from dd_lightning.experiment.running.restarts import IN_ORDER
+from dd_lightning.supervision.restarts import IN_ORDER
 
 JOBS = "jobs"  # their folder, which may have the user's files too
 CONTENTS = re.compile(rb"(-?\d{1,3})?\s*")

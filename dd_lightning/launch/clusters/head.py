@@ -14,7 +14,6 @@ from pathlib import Path
 
 from dd_lightning.errors import ExitCode, report_error
 from dd_lightning.experiment.run_files import CONFIG, KEYS
-from dd_lightning.experiment.running.restarts import IN_ORDER
 from dd_lightning.experiment.running.roles import learner_role, syncer_role
 from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.launcher import LAST
@@ -27,6 +26,7 @@ from dd_lightning.launch.sweep import read_run, read_status
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.supervision.restarts import IN_ORDER
 from dd_lightning.transport.addresses import locate, part_folder
 from dd_lightning.transport.keys import OPERATOR, key_file, load_dial_keys
 from dd_lightning.transport.learner_channel import OperatorChannel

@@ -14,7 +14,7 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
 from dd_lightning.errors import ExitCode
-from dd_lightning.host.ending import MOST_LEAVE_S
+from dd_lightning.supervision.ending import MOST_LEAVE_S
 
 
 def main(argv: list[str]) -> int:

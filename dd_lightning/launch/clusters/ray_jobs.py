@@ -21,12 +21,12 @@ from ray.util.placement_group import get_placement_group, placement_group, remov
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from dd_lightning.errors import ExitCode
-from dd_lightning.experiment.running.restarts import HAND_BACK, Decision, Restarts
-from dd_lightning.experiment.running.supervisor import Job, Supervisor
 from dd_lightning.files import write_atomically
-from dd_lightning.host.ending import MOST_LEAVE_S, end_learners
-from dd_lightning.host.processes import Child, Process, scrubbed_environment
 from dd_lightning.scheduler import RETURNS
+from dd_lightning.supervision.ending import MOST_LEAVE_S, end_learners
+from dd_lightning.supervision.processes import Child, Process, scrubbed_environment
+from dd_lightning.supervision.restarts import HAND_BACK, Decision, Restarts
+from dd_lightning.supervision.supervisor import Job, Supervisor
 
 EVICTED = (ExitCode.MOVED, -signal.SIGTERM)
 LOST = (  # how Ray tells of a task whose node or worker is gone

@@ -17,18 +17,18 @@ import ray
 
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.job_sizes import with_learner_memory
-from dd_lightning.experiment.running.restarts import Restarts
 from dd_lightning.experiment.running.roles import SYNCER, learner_role, syncer_role
 from dd_lightning.experiment.settings.launcher import Launcher
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.host.cores import CORES
-from dd_lightning.host.ending import MOST_LEAVE_S
 from dd_lightning.launch.clusters.engine import RunProcesses
 from dd_lightning.launch.clusters.exit_codes import JOBS, code_file
 from dd_lightning.launch.clusters.ray_jobs import Nodes, ProcessDied, RayJob
 from dd_lightning.launch.clusters.syncer_job import syncer_options
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
 from dd_lightning.scheduler import DEVICES
+from dd_lightning.supervision.ending import MOST_LEAVE_S
+from dd_lightning.supervision.restarts import Restarts
 
 log = logging.getLogger(__name__)
 FOLDER = "ray"  # of logs

@@ -25,7 +25,6 @@ from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.files import write_atomically
 from dd_lightning.host.cores import CORES
 from dd_lightning.host.gpus import AMD_GPUS, GPUS
-from dd_lightning.host.processes import scrubbed_environment
 from dd_lightning.launch.clusters.engine import NoAnswer, RunProcesses
 from dd_lightning.launch.clusters.slurm_scripts import (
     ENDING_LEARNERS,
@@ -39,6 +38,7 @@ from dd_lightning.launch.clusters.slurm_scripts import (
     BatchScripts,
     sbatch_arguments,
 )
+from dd_lightning.supervision.processes import scrubbed_environment
 
 COMMAND_S = 60.0  # for an answer of Slurm
 FOLDER = "slurm"

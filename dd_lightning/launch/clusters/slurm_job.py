@@ -16,7 +16,8 @@ import time
 from collections.abc import Sequence
 
 from dd_lightning.errors import ExitCode
-from dd_lightning.experiment.running.restarts import (
+from dd_lightning.supervision.processes import Process, leave_at_once
+from dd_lightning.supervision.restarts import (
     GIVE_UP,
     HAND_BACK,
     LEFT,
@@ -24,8 +25,7 @@ from dd_lightning.experiment.running.restarts import (
     Decision,
     Restarts,
 )
-from dd_lightning.experiment.running.supervisor import Job, Supervisor
-from dd_lightning.host.processes import Process, leave_at_once
+from dd_lightning.supervision.supervisor import Job, Supervisor
 
 SRUN = ("srun", "--export=ALL", "--kill-on-bad-exit=1")
 RETRY_PAUSES_S = (0, 2, 8, 30, 60)  # before each attempt to reach Slurm's controller

@@ -19,12 +19,12 @@ from dd_lightning.experiment.job_sizes import with_learner_memory
 from dd_lightning.experiment.running.roles import learner_role, syncer_role
 from dd_lightning.experiment.settings.site_gpus import gpus_per_node
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.host.ending import MOST_LEAVE_S
 from dd_lightning.launch.clusters import slurm_job
 from dd_lightning.launch.clusters.engine import RunProcesses
 from dd_lightning.launch.clusters.exit_codes import code_file
 from dd_lightning.launch.clusters.syncer_job import syncer_options
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
+from dd_lightning.supervision.ending import MOST_LEAVE_S
 
 HEAD = "syncer"  # the name of the syncer's script and log
 LEARNER = "learner"  # and of a learner's

@@ -58,7 +58,6 @@ from dd_lightning.experiment.settings.site_ranks import values_of, with_kept_ran
 from dd_lightning.experiment.settings.site_settings import SITES, with_sites
 from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.extras import missing_extra
-from dd_lightning.host.processes import ChildFailed, leave_at_once
 from dd_lightning.lab.commands.shared_flags import as_settings
 from dd_lightning.lab.report.aim_view import with_choices
 from dd_lightning.lab.report.code_versions import record_code
@@ -90,6 +89,7 @@ from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.supervision.processes import ChildFailed, leave_at_once
 from dd_lightning.syncer.folder import RunLock
 
 DRAWS_SIMULATION = ContextVar("draws_simulation", default=True)  # its figures and its report

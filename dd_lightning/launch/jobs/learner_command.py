@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from dd_lightning.experiment.settings.experiment import Experiment
-from dd_lightning.host.forks import PYTHON
 from dd_lightning.scheduler import RUN_CONFIG
+from dd_lightning.supervision.forks import PYTHON
 
 
 def learner_command(

@@ -17,9 +17,9 @@ from dd_lightning.experiment.training.early import (
     REFUSED,
     package_of,
 )
-from dd_lightning.host.forks import PYTHON, ForkServer
-from dd_lightning.host.logs import DataProgress
-from dd_lightning.host.processes import Child, ChildFailed, scrubbed_environment
+from dd_lightning.supervision.forks import PYTHON, ForkServer
+from dd_lightning.supervision.logs import DataProgress
+from dd_lightning.supervision.processes import Child, ChildFailed, scrubbed_environment
 
 PREPARE = "prepare"  # the name of these processes and of their log
 TASK = "dd_lightning.experiment.training.task"

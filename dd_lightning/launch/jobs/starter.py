@@ -32,11 +32,8 @@ from dd_lightning.experiment.settings.learner import learner_values
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.files import write_atomically
 from dd_lightning.host.cores import usable_cores
-from dd_lightning.host.forks import PYTHON, ForkServer
 from dd_lightning.host.gpus import showing_only
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.host.patience import AT_START_BYTES, Patience
-from dd_lightning.host.processes import Child, ChildFailed, Process, scrubbed_environment
 from dd_lightning.host.users import close_to_others, make_own_folder, users_umask
 from dd_lightning.launch.jobs.devices import COUNT, PROBLEM, deal_gpus, visible_gpus
 from dd_lightning.launch.jobs.learner_command import learner_command, learner_identity
@@ -44,6 +41,9 @@ from dd_lightning.launch.jobs.preparation import PREPARE, make_data
 from dd_lightning.launch.jobs.syncers import syncer_arguments
 from dd_lightning.learner.process.machine import CPUS_PER_GPU
 from dd_lightning.protocol.config import AUTO
+from dd_lightning.supervision.forks import PYTHON, ForkServer
+from dd_lightning.supervision.patience import AT_START_BYTES, Patience
+from dd_lightning.supervision.processes import Child, ChildFailed, Process, scrubbed_environment
 from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.transport.addresses import Address, held_pair
 from dd_lightning.transport.keys import (

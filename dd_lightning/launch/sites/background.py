@@ -14,12 +14,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dd_lightning.errors import ExitCode, OutageError
-from dd_lightning.host.ending import LEAVE_S
 from dd_lightning.host.locks import are_supported, try_lock
-from dd_lightning.host.logs import failure_reason
 from dd_lightning.host.waiting import POLL_S, wait_until
 from dd_lightning.launch.sites.local_site import STOP, LocalSite
 from dd_lightning.scheduler import RETURNS
+from dd_lightning.supervision.ending import LEAVE_S
+from dd_lightning.supervision.logs import failure_reason
 
 LOCK = "join.lock"  # held while the site runs; afterwards it has the exit code
 LOG = "join.log"

@@ -18,7 +18,6 @@ from dd_lightning.errors import ExitCode
 from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.host.processes import THREAD_VARIABLES
 from dd_lightning.launch.jobs.learner_command import learner_identity
 from dd_lightning.launch.sites.site_file import (
     SUFFIX,
@@ -27,6 +26,7 @@ from dd_lightning.launch.sites.site_file import (
     write_private,
 )
 from dd_lightning.scheduler import UNSENT, is_started_again
+from dd_lightning.supervision.processes import THREAD_VARIABLES
 
 COMMAND = (sys.executable, "-m", "dd_lightning.cli")
 STOP = "stop"  # a file in the site's folder: whoever runs the site there is to leave

@@ -7,10 +7,6 @@ import sys
 from functools import cached_property
 
 from dd_lightning.errors import ExitCode, OutageError, SettingError
-from dd_lightning.experiment.running.restarts import (
-    FINAL,
-)
-from dd_lightning.host.processes import Child
 from dd_lightning.host.waiting import wait_until
 from dd_lightning.launch.sites.local_site import STOP, LocalSite
 from dd_lightning.launch.sites.scheduler_job import SchedulerJob
@@ -23,6 +19,10 @@ from dd_lightning.launch.sites.uplink import Uplink
 from dd_lightning.protocol.sites.site_states import CRASHED, LEFT, STARTING, STOPPED
 from dd_lightning.records.overview import merged_share
 from dd_lightning.records.site_reports import SiteReport
+from dd_lightning.supervision.processes import Child
+from dd_lightning.supervision.restarts import (
+    FINAL,
+)
 from dd_lightning.transport.keys import load_dial_keys
 
 CHECK = "dd_lightning.launch.sites.check"

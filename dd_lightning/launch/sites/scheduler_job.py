@@ -8,16 +8,10 @@ import signal
 import msgspec
 
 from dd_lightning.errors import ExitCode, OutageError, SettingError
-from dd_lightning.experiment.running.restarts import (
-    CRASH_LOOP,
-    IN_ORDER,
-    QUICK_CRASH_S,
-)
 from dd_lightning.experiment.running.roles import learner_role
 from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.tree import NO_NETWORK, Settings
-from dd_lightning.host.logs import failure_reason
 from dd_lightning.host.waiting import wait_until
 from dd_lightning.launch.clusters.cluster import engine_of
 from dd_lightning.launch.clusters.engine import (
@@ -30,6 +24,12 @@ from dd_lightning.launch.sites.local_site import LocalSite
 from dd_lightning.launch.sites.uplink import Uplink
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.sites.site_states import QUEUED
+from dd_lightning.supervision.logs import failure_reason
+from dd_lightning.supervision.restarts import (
+    CRASH_LOOP,
+    IN_ORDER,
+    QUICK_CRASH_S,
+)
 
 IN_A_QUEUE = ("pending", "waits")  # how the states of Slurm's and Ray's engines begin then
 ROLE = learner_role("0")  # To the engine, the site is a run of one learner.

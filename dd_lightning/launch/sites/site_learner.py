@@ -13,18 +13,6 @@ import sys
 import time
 
 from dd_lightning.errors import ExitCode, OutageError, SettingError
-from dd_lightning.experiment.running.restarts import (
-    FINAL,
-    GIVE_UP,
-    HAND_BACK,
-    RESTART,
-    Decision,
-    Restarts,
-)
-from dd_lightning.experiment.running.supervisor import Job, Supervisor
-from dd_lightning.host.ending import LEAVE_S, end_learners
-from dd_lightning.host.logs import NewLines
-from dd_lightning.host.processes import Child, Process
 from dd_lightning.host.waiting import repeating
 from dd_lightning.launch.jobs.learner_command import learner_command
 from dd_lightning.launch.sites.local_site import LocalSite, show
@@ -33,6 +21,18 @@ from dd_lightning.launch.sites.uplink import Uplink
 from dd_lightning.protocol.messages import RUN_STOPPED, WORK_LOST
 from dd_lightning.protocol.sites.site_states import CRASHED, STARTING
 from dd_lightning.records.overview import TimeLeft, share_done, site_line
+from dd_lightning.supervision.ending import LEAVE_S, end_learners
+from dd_lightning.supervision.logs import NewLines
+from dd_lightning.supervision.processes import Child, Process
+from dd_lightning.supervision.restarts import (
+    FINAL,
+    GIVE_UP,
+    HAND_BACK,
+    RESTART,
+    Decision,
+    Restarts,
+)
+from dd_lightning.supervision.supervisor import Job, Supervisor
 
 HAND_IN = [sys.executable, "-m", "dd_lightning.learner.exchange.unsent"]
 WARNING = re.compile(r"^[\d :,-]+ WARNING (.*)", re.MULTILINE)

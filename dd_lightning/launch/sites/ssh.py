@@ -13,7 +13,15 @@ from collections.abc import Callable
 from pathlib import Path
 
 from dd_lightning.errors import ExitCode
-from dd_lightning.experiment.running.restarts import (
+from dd_lightning.experiment.settings.launcher import Launcher
+from dd_lightning.experiment.settings.site_settings import Site
+from dd_lightning.launch.sites.background import ATTACHED
+from dd_lightning.launch.sites.remote_shell import HEARTBEAT_S, Transcript, remote_script
+from dd_lightning.launch.sites.site_file import SiteFile, site_path
+from dd_lightning.launch.sites.ssh_client import REFUSAL, SSH_FAILED, SshClient
+from dd_lightning.supervision.logs import NewLines
+from dd_lightning.supervision.processes import Child, Process
+from dd_lightning.supervision.restarts import (
     FINAL,
     HAND_BACK,
     IN_ORDER,
@@ -21,15 +29,7 @@ from dd_lightning.experiment.running.restarts import (
     RESTART,
     Decision,
 )
-from dd_lightning.experiment.running.supervisor import Job, Supervisor
-from dd_lightning.experiment.settings.launcher import Launcher
-from dd_lightning.experiment.settings.site_settings import Site
-from dd_lightning.host.logs import NewLines
-from dd_lightning.host.processes import Child, Process
-from dd_lightning.launch.sites.background import ATTACHED
-from dd_lightning.launch.sites.remote_shell import HEARTBEAT_S, Transcript, remote_script
-from dd_lightning.launch.sites.site_file import SiteFile, site_path
-from dd_lightning.launch.sites.ssh_client import REFUSAL, SSH_FAILED, SshClient
+from dd_lightning.supervision.supervisor import Job, Supervisor
 from dd_lightning.transport.addresses import each_syncer, locate
 
 CHECK = "--check"  # This and the next two are flags of `join`.

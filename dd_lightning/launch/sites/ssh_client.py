@@ -9,8 +9,8 @@ from functools import cached_property
 from pathlib import Path
 
 from dd_lightning.files import write_atomically
-from dd_lightning.host.processes import Child, scrubbed_environment
 from dd_lightning.launch.sites.remote_shell import REMOTE_SHELL
+from dd_lightning.supervision.processes import Child, scrubbed_environment
 
 OPTIONS = (
     "BatchMode=yes",

@@ -10,10 +10,10 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.experiment.running.restarts import Restarts
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.launch.clusters.engine import RunProcesses
 from dd_lightning.launch.clusters.slurm_scripts import FATE, FATE_FILE, BatchScripts, sbatch_options
+from dd_lightning.supervision.restarts import Restarts
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

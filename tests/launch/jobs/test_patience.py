@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from dd_lightning.host.patience import Patience, bytes_moved
+from dd_lightning.supervision.patience import Patience, bytes_moved
 
 pytestmark = pytest.mark.unit
 HOUR_S = 3600

@@ -9,16 +9,16 @@ from unittest.mock import Mock, patch
 import pytest
 
 from dd_lightning.errors import ExitCode
-from dd_lightning.experiment.running.restarts import GIVE_UP, MOST_FAILED_STARTS, RESTART, Restarts
-from dd_lightning.experiment.running.supervisor import Supervisor
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.host.logs import failure_reason
 from dd_lightning.launch.clusters.engine import RunProcesses
 from dd_lightning.launch.clusters.slurm_scripts import FATE_FILE, BatchScripts
 from dd_lightning.launch.sites import site_learner
 from dd_lightning.launch.sites.local_site import LocalSite
 from dd_lightning.launch.sites.syncer_file import SyncerJob
+from dd_lightning.supervision.logs import failure_reason
+from dd_lightning.supervision.restarts import GIVE_UP, MOST_FAILED_STARTS, RESTART, Restarts
+from dd_lightning.supervision.supervisor import Supervisor
 from dd_lightning.transport.addresses import free_pair
 from tests.unit.test_launch_settings import resolved
 from tests.unit.test_launch_supervision_rules import Jobs

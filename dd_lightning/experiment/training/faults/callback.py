@@ -20,10 +20,10 @@ from dd_lightning.experiment.settings.chaos import FaultPlan
 from dd_lightning.experiment.settings.faults import BY_LEARNER, BY_SIGNAL, KINDS, Fault
 from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, append
 from dd_lightning.experiment.training.faults.poisoning import Poisoning
-from dd_lightning.host.processes import pause
 from dd_lightning.learner.lightning import LightningModule, Trainer
 from dd_lightning.learner.loops.trainer_loops import UncopiedCallback
 from dd_lightning.records.tape_parts import NewRows
+from dd_lightning.supervision.processes import pause
 
 log = logging.getLogger(__name__)
 STEPS_MEASURED = 50

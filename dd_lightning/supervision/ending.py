@@ -7,9 +7,9 @@ import math
 import time
 from collections.abc import Callable, Sequence
 
-from dd_lightning.host.patience import AT_END_BYTES, WRITTEN_BYTES, Patience
-from dd_lightning.host.processes import Process
 from dd_lightning.host.waiting import wait_until
+from dd_lightning.supervision.patience import AT_END_BYTES, WRITTEN_BYTES, Patience
+from dd_lightning.supervision.processes import Process
 
 POLL_S = 0.02
 LEAVE_S = 600.0  # that a learner's last checkpoint may go without progress

@@ -12,9 +12,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from dd_lightning.experiment.running.restarts import RESTART, Decision
-from dd_lightning.host.processes import Process
 from dd_lightning.host.waiting import POLL_S
+from dd_lightning.supervision.processes import Process
+from dd_lightning.supervision.restarts import RESTART, Decision
 
 ProcessT = TypeVar("ProcessT", bound=Process)
 

@@ -17,9 +17,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from dd_lightning.host.forks import Fork, ForkServer, end_with_parent
-from dd_lightning.host.logs import end_of, failure_reason
-from dd_lightning.host.patience import bytes_moved, family
+from dd_lightning.supervision.forks import Fork, ForkServer, end_with_parent
+from dd_lightning.supervision.logs import end_of, failure_reason
+from dd_lightning.supervision.patience import bytes_moved, family
 
 LOG_TAIL_LINES = 15
 THREAD_VARIABLES = (
