@@ -19,7 +19,7 @@ from dd_lightning.errors import SettingError
 # --------------------------------------------------------------------- what settings may name
 
 
-# the default of `algorithm.average_tensors` in version 0.1, whose stored runs still have it
+# a value of `algorithm.average_tensors` that finds output heads by their names
 DEFAULT_AVERAGE_PATTERN = r"(^|\.)(lm_head|head|unembed|output)\.weight$"
 # the dotted path of each built-in choice, by name
 MERGE_RULES: dict[str, str] = {

@@ -90,8 +90,8 @@ def head_names(module: nn.Module, *, by_order: bool = False) -> set[str]:
     Only the layers' attributes are read, so weights may be sharded or on the meta device.
 
     Args:
-        by_order: the last layer is the one that was assigned last, as in version 0.2, even where
-            the layers' sizes show that another one follows it.
+        by_order: the last layer is the one that was assigned last, even where the layers'
+            sizes show that another one follows it.
     """
     layers = [layer for layer in module.modules() if isinstance(layer, _LAYERS)]
     in_body = {inner for part in _body(module) for inner in part.modules()}

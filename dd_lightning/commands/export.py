@@ -21,7 +21,7 @@ from dd_lightning.commands.export_files import (
 from dd_lightning.commands.export_flags import FOLDERS, SUFFIXES, make_parser
 from dd_lightning.commands.export_folder import save_as_described, save_from_module
 from dd_lightning.commands.export_place import DEFAULT_MARK, check_place, exporting
-from dd_lightning.commands.export_sources import Source, find_source, read_task
+from dd_lightning.commands.export_sources import Source, find_source
 from dd_lightning.commands.export_state import GIVE_LEARNER, TrainedState
 from dd_lightning.errors import SettingError, some_names
 from dd_lightning.files import local_path
@@ -29,11 +29,11 @@ from dd_lightning.protocol.saving.saved_steps import flaws
 from dd_lightning.stored.several_syncers import load_whole
 from dd_lightning.syncer.best import best_file
 from dd_lightning.syncer.folder import list_checkpoints
+from dd_lightning.syncer.opening import open_run
 from dd_lightning.syncer.parts import (
     NEWEST,
     Choice,
     find_checkpoint,
-    syncer_folders,
 )
 from dd_lightning.theta import (
     SyncerCheckpoint,
@@ -74,17 +74,15 @@ def without_prefix(tensors: Mapping[str, Any], prefix: str, state: TrainedState)
     return inside
 
 
-def _find_config(arguments: argparse.Namespace) -> Path | None:
-    """Of --run. Raises ValueError where there is none."""
-    if arguments.folder is None:
-        return None
-    config = local_path("--run", arguments.folder) / "config.yaml"
-    if not config.is_file():
+def _task_of(folder: Path, given: str | None) -> dict[str, Any]:
+    """Return the settings `task`, with the `seed`, of the run that --run names or else this one."""
+    values = open_run(folder if given is None else local_path("--run", given)).settings
+    if given is not None and not values:
         raise SettingError(
-            f"--run is {arguments.folder!r}, which has no config.yaml; allowed: the folder of a "
-            "run of `dd-lightning launch`."
+            f"--run is {given!r}, which has no config.yaml; allowed: the folder of a run of "
+            "`dd-lightning launch`."
         )
-    return config
+    return {**(values.get("task") or {}), "seed": values.get("seed")}
 
 
 def _write(arguments: argparse.Namespace, state: TrainedState, source: Source, out: Path) -> int:
@@ -173,7 +171,7 @@ def _read_chosen(run: Path, arguments: argparse.Namespace) -> tuple[SyncerCheckp
         whole = load_whole(file, names=[file.name])
     elif run.is_dir():
         is_syncers_own = not (run / "syncer").is_dir() and list_checkpoints(run)
-        whole = find_checkpoint(run if is_syncers_own else syncer_folders(run)[0], choice)
+        whole = find_checkpoint(run, choice) if is_syncers_own else open_run(run).checkpoint(choice)
     else:
         return put_together([read_checkpoint(run)]), []
     return read_whole(whole), said + whole.doubts
@@ -186,7 +184,7 @@ def main(argv: list[str]) -> int:
         raise SettingError("--strip-prefix needs --format safetensors, state_dict or hf.")
     if arguments.tied_once and arguments.format not in ("safetensors", "state_dict"):
         raise SettingError("--tied-once needs --format safetensors or state_dict.")
-    run, config = local_path("run", arguments.run), _find_config(arguments)
+    run = local_path("run", arguments.run)
     out = arguments.out and local_path("--out", arguments.out)
     theta, warnings = _read_chosen(run, arguments)
     state = TrainedState.of(theta)
@@ -204,16 +202,16 @@ def main(argv: list[str]) -> int:
     is_in_history = arguments.cut is None and not arguments.best
     beside = file.parent if is_in_history else run
     folder = file.absolute().parent.parent if is_in_history else run
-    config = config or folder / "config.yaml"
+    task = _task_of(folder, arguments.folder)
     learner = arguments.learner and local_path("--learner", arguments.learner)
     bases = [(model.get("base") or model).get("source") for model in state.described.values()]
-    inputs = [*_texts([read_task(config), bases]), file, *([learner] if learner else [])]
+    inputs = [*_texts([task, bases]), file, *([learner] if learner else [])]
     if out:
         check_place(out, folder, inputs)
     else:
         out = beside / f"{file.stem}{DEFAULT_MARK}{SUFFIXES.get(form, f'-{form}')}"
     sys.path.append(os.getcwd())  # the project's own modules, as for `python -m`
-    source = find_source(arguments, state, config, theta.state)
+    source = find_source(arguments, state, task, theta.state)
     with exporting(out, is_folder=form in FOLDERS) as partial:
         count = _write(arguments, state, source, partial)
     for sentence in state.warnings:

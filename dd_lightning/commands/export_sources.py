@@ -20,8 +20,6 @@ from dd_lightning.commands.export_flags import FOLDERS
 from dd_lightning.commands.export_state import NOT_STORED, TrainedState
 from dd_lightning.errors import OutageError, SettingError, some_names
 from dd_lightning.files import local_path
-from dd_lightning.settings.yaml_files import read_yaml
-from dd_lightning.stored.settings import migrate_settings
 from dd_lightning.theta import build_network
 
 LEARNER_KEY = "decoupled_diloco"
@@ -39,11 +37,15 @@ class Source:
 
 
 def find_source(
-    arguments: argparse.Namespace, state: TrainedState, config: Path, run: Mapping[str, Any]
+    arguments: argparse.Namespace,
+    state: TrainedState,
+    task: Mapping[str, Any],
+    run: Mapping[str, Any],
 ) -> Source:
     """Complete `state` from --learner, and return what gives the export its form.
 
     Args:
+        task: the settings `task` of a launched run, with its `seed`.
         run: the syncer's state in the exported checkpoint.
     """
     if arguments.learner is not None:
@@ -63,7 +65,7 @@ def find_source(
             return Source(checkpoint={n: v for n, v in found.items() if n not in NOT_EXPORTED})
     if arguments.module is not None:
         return Source(_named_module(arguments.module))
-    return _of_task(config, state, arguments.format)
+    return _of_task(task, state, arguments.format)
 
 
 def _place_in_run(content: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -147,17 +149,8 @@ def _named_module(path: str) -> Any:
         ) from error
 
 
-def read_task(config: Path) -> dict[str, Any]:
-    """Return the settings `task` of a run, with its `seed`; none if it has no config.yaml."""
-    values = (read_yaml(config) or {}) if config.is_file() else {}
-    if not isinstance(values, dict):
-        raise SettingError(f"{config} holds no settings; put back the file that the run wrote.")
-    return {**migrate_settings(values.get("task") or {}), "seed": values.get("seed")}
-
-
-def _of_task(config: Path, state: TrainedState, form: str) -> Source:
+def _of_task(task: Mapping[str, Any], state: TrainedState, form: str) -> Source:
     """Return the module of a run of `dd-lightning launch`, or do without if its files are gone."""
-    task = read_task(config)
     if "module" not in task:
         return Source()
     from hydra.utils import get_object

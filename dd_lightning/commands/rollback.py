@@ -21,9 +21,9 @@ from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.files import appearing, local_path, naming_errors, taking_turns
 from dd_lightning.host.users import writing_privately
 from dd_lightning.settings.overrides import setting_as_typed
-from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import RunLock, RunLocked
-from dd_lightning.transport.addresses import each_syncer
+from dd_lightning.syncer.opening import StoredRun, open_run
+from dd_lightning.transport.addresses import part_name
 from dd_lightning.transport.learner_channel import Declined
 
 WAIT_S = 3600.0  # for a syncer to write two checkpoints and read one
@@ -70,9 +70,9 @@ def main(argv: list[str]) -> int:
     if isinstance(to, int) and not 0 <= to <= MOST_STEP:
         raise SettingError(f"--to-step is {to}; allowed: a step of the run, from 0.")
     if arguments.into is not None:
-        _branch(target, to, arguments.allow_mixed, local_path("--into", arguments.into))
+        _branch(_open(target), to, arguments.allow_mixed, local_path("--into", arguments.into))
         return 0
-    if "://" in target or _is_running(_first_folder(target)):
+    if "://" in target or _is_running(_open(target)):
         with Asker(target, min(arguments.timeout, TIMEOUT_S), arguments.key) as asker:
             if asker.ask_or_tell("status") is None:
                 return UNREACHABLE
@@ -82,8 +82,8 @@ def main(argv: list[str]) -> int:
                 raise OutageError(str(error)) from error
         print("the run goes on from there; its learners reload")
     else:
-        done = _of_stopped_run(_first_folder(target), to, arguments.allow_mixed)
-        print(_how_to_resume(Path(target)))
+        done = _of_stopped_run(_open(target), to, arguments.allow_mixed)
+        print(_how_to_resume(_open(target)))
     undo = ["dd-lightning", "rollback", target]
     if arguments.key:
         undo += ["--key", arguments.key]
@@ -109,23 +109,21 @@ def _of_live_run(asker: Asker, to: int | str, wait_s: float) -> dict[str, Any]:
     raise TimeoutError(f"the syncer is not back within --timeout = {wait_s:g} s; see its log.")
 
 
-def _of_stopped_run(folder: Path, to: int | list[str], allows_mixed: bool) -> dict[str, Any]:
+def _of_stopped_run(run: StoredRun, to: int | list[str], allows_mixed: bool) -> dict[str, Any]:
     from dd_lightning.syncer.rollback import choice_of, plan, roll_back
 
     choice = choice_of(to, allows_mixed)
-    found = plan(folder / "syncer", choice)
-    with writing_privately(folder):
-        return roll_back(folder, choice, _announce(asdict(found)))
+    found = plan(run.checkpoints, choice)
+    with writing_privately(run.first):
+        return roll_back(run.first, choice, _announce(asdict(found)))
 
 
-def _branch(target: str, to: int | list[str], allows_mixed: bool, into: Path) -> None:
+def _branch(run: StoredRun, to: int | list[str], allows_mixed: bool, into: Path) -> None:
     from dd_lightning.syncer.rollback import branch, choice_of, plan, separate_branch
 
     _check_free(into)
-    folder = _first_folder(target)
-    run = local_path("target", target)
     choice = choice_of(to, allows_mixed)
-    found = plan(folder / "syncer", choice)
+    found = plan(run.checkpoints, choice)
     number = _announce(asdict(found))
     run_id = uuid.uuid4().hex[:12]
     place = into.resolve()
@@ -134,11 +132,11 @@ def _branch(target: str, to: int | list[str], allows_mixed: bool, into: Path) ->
     with taking_turns(place), appearing(place) as new:
         _check_free(into)  # another command may have had its turn first
         new.mkdir(mode=0o700)
-        branch(folder, choice, number, new / folder.relative_to(run), run_id)
-        for other in each_syncer(str(run))[1:]:
-            (new / Path(other).name / "syncer").mkdir(parents=True)
-        said = separate_branch(run, new, run_id)
-    print(*said, _how_to_resume(into), sep="\n")
+        branch(run.first, choice, number, new / run.first.relative_to(run.folder), run_id)
+        for index in range(1, run.syncers):
+            (new / part_name(index, run.syncers) / "syncer").mkdir(parents=True)
+        said = separate_branch(run.folder, new, run_id)
+    print(*said, _how_to_resume(open_run(into)), sep="\n")
 
 
 def _check_free(into: Path) -> None:
@@ -152,19 +150,18 @@ def _check_free(into: Path) -> None:
         )
 
 
-def _first_folder(target: str) -> Path:
-    """Return the folder of the run's first syncer, which holds all of its checkpoints."""
-    found = [] if "://" in target else each_syncer(str(local_path("target", target)))
-    if not found or not Path(found[0], "syncer").is_dir():
+def _open(target: str) -> StoredRun:
+    run = None if "://" in target else open_run(local_path("target", target))
+    if run is None or not run.checkpoints.is_dir():
         raise SettingError(
             f"target is {target!r}; allowed: a run's folder or, without --into, tcp://HOST:PORT."
         )
-    return Path(found[0])
+    return run
 
 
-def _is_running(folder: Path) -> bool:
+def _is_running(run: StoredRun) -> bool:
     try:
-        RunLock(folder / "syncer", claim=False).release()
+        RunLock(run.checkpoints, claim=False).release()
     except RunLocked:
         return True
     return False
@@ -183,15 +180,15 @@ def _announce(plan: Mapping[str, Any]) -> int:
     return 1 + int(plan["rollbacks"])
 
 
-def _how_to_resume(run: Path) -> str:
-    words = ["syncer", "--resume", "--run-dir", str(run)]
-    if (run / "config.yaml").exists():
-        if read_stored(run / "config.yaml").get("mode") == "simulate":
-            export = shlex.join(["dd-lightning", "export", str(run)])
-            return f"a simulated run cannot go on; to get these weights: {export}"
-        where = setting_as_typed("hydra.run.dir", run)
+def _how_to_resume(run: StoredRun) -> str:
+    if run.settings.get("mode") == "simulate":
+        export = shlex.join(["dd-lightning", "export", str(run.folder)])
+        return f"a simulated run cannot go on; to get these weights: {export}"
+    if run.settings:
+        where = setting_as_typed("hydra.run.dir", run.folder)
         return f"to go on from there: dd-lightning launch launcher.resume=last {where}"
-    if (count := len(each_syncer(str(run)))) > 1:
-        words += ["--shard", f"0/{count}"]
+    words = ["syncer", "--resume", "--run-dir", str(run.folder)]
+    if run.syncers > 1:
+        words += ["--shard", f"0/{run.syncers}"]
         return f"to go on from there, and likewise for each shard: dd-lightning {shlex.join(words)}"
     return f"to go on from there: dd-lightning {shlex.join(words)}"

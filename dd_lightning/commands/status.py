@@ -31,6 +31,7 @@ from dd_lightning.records.live import plain_line, render
 from dd_lightning.records.overview import ENDED, TimeLeft, overview
 from dd_lightning.records.tape import SUMMARY, clean
 from dd_lightning.stored.event_log import migrate_status
+from dd_lightning.syncer.opening import open_run
 from dd_lightning.transport.addresses import each_syncer, locate, parse_address
 from dd_lightning.transport.keys import OF_ITS_USER, OPERATOR, key_file, load_dial_keys
 from dd_lightning.transport.learner_channel import Declined, OperatorChannel
@@ -174,7 +175,7 @@ def _ending(target: str) -> str:
     if "://" in target:
         return ""
     try:
-        status = json.loads((Path(each_syncer(target)[0]) / "syncer" / "status.json").read_bytes())
+        status = json.loads((open_run(target).checkpoints / "status.json").read_bytes())
     except (OSError, ValueError):
         return ""
     if status.get("state") not in ENDED:

@@ -71,6 +71,7 @@ from dd_lightning.protocol.messages import (
     Remark,
     Welcome,
 )
+from dd_lightning.stored.learner_state import STATE_VERSION
 from dd_lightning.version import __version__
 
 log = logging.getLogger(__name__)
@@ -527,7 +528,7 @@ class Learner(Pacing):
         self.own_steps = int(self.restored.get("step", 0))
         self.first_step = session.steps
         if self.own_steps:
-            self.first_step = self.restored.get("first_step", self.restored.get("start_step", 0))
+            self.first_step = self.restored.get("first_step", 0)
         identity = self.adapter.options.identity
         is_new = self._earlier is None and not self.has_checkpoint and not self.was_interrupted
         was_here_before = interrupts.JOINED.runs.get(identity) == welcome.run_id
@@ -541,7 +542,7 @@ class Learner(Pacing):
     def _place_data(self, session: Session) -> None:
         """Set the position at which this learner's data goes on."""
         loader = self._saved_notes().get("loader")
-        if loader is None:  # a checkpoint before version 6, or none
+        if loader is None:  # no checkpoint describes it
             loader = {"salted_at": self.first_step - self.start_step if self.own_steps else 0}
         is_new_process = self._earlier is None and not self.was_interrupted
         steps = self.own_steps, session.steps
@@ -990,7 +991,7 @@ class Learner(Pacing):
                 state |= {"epoch": core.epoch} | saved_weights.record(session.syncers)
         name = self.adapter.options.identity.learner
         return state | {
-            "version": checkpoints.STATE_VERSION,
+            "version": STATE_VERSION,
             "release": __version__,
             "learner": name,
         }

@@ -50,7 +50,7 @@ from dd_lightning.syncer.folder import (
     number_of,
     read_manifest,
 )
-from dd_lightning.syncer.history import CheckpointInfo, read_core, read_history, thinned
+from dd_lightning.syncer.history import CheckpointInfo, read_history, thinned
 from dd_lightning.theta import SyncerCheckpoint, read_checkpoint
 
 log = logging.getLogger(__name__)
@@ -283,15 +283,6 @@ def _put_checksums(path: Path, checksums: dict[int, int]) -> None:
                 file.write(struct.pack("<I", checksums[begin]))
             file.seek(entry + 28)
             entry += 46 + sum(struct.unpack("<HHH", file.read(6)))
-
-
-def read_config(checkpoint: Path) -> dict[str, Any]:
-    """The run's settings as a checkpoint has them; no tensor is read.
-
-    Raises:
-        ValueError: the file is damaged, or none of a syncer.
-    """
-    return dict(read_core(checkpoint)["config"])
 
 
 # --------------------------------------------------------------------- consistent cuts

@@ -21,6 +21,8 @@ from dd_lightning.errors import OutageError
 from dd_lightning.files import naming_errors, replacing
 from dd_lightning.host.locks import try_lock
 
+CONFIG = "config.yaml"  # the settings of a launched run, resolved
+SYNCER_CONFIG = "syncer.yaml"  # what its syncers are started with
 STARTED, LOCK, EPOCH = "started", "lock", "epoch"
 CUTS = "cuts"
 CUT_NAME = re.compile(r"c(\d+)\.(?:ckpt|json)")

@@ -40,6 +40,7 @@ from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.stored.checkpoint import PART_NAME, PARTS, STATE_KEY
 from dd_lightning.syncer.checkpoints import LAST_CUT
 from dd_lightning.syncer.folder import (
+    CONFIG,
     Started,
     complete_cuts,
     cut_file,
@@ -538,7 +539,7 @@ def last_mirror(folder: Path) -> Mirror | None:
     if not (folder / LAST_MIRROR).exists():
         return None
     place = read_json(folder / LAST_MIRROR, dict, "A resume writes it again.")
-    config = folder.parent / "config.yaml"  # only this file may hold the URL's login
+    config = folder.parent / CONFIG  # only this file may hold the URL's login
     given = read_stored(config).get("launcher", {}).get("mirror") if config.exists() else None
     url = given if given and bare_url(given) == place["url"] else place["url"]
     return Mirror(url, place["below"])

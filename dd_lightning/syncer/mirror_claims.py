@@ -48,17 +48,19 @@ class Contents:
         return self.started.run_id if self.started else ""
 
 
-def is_superseded(folder: Path, mirrored: Contents) -> bool:
+def is_superseded(folder: Path, mirrored: Contents, remembers: bool = False) -> bool:
     """Return whether another machine has taken over from this `syncer/` folder.
 
-    The folder remembers that, so the answer holds while the mirror is away.
+    Args:
+        remembers: note that in the folder, so that the answer holds while the mirror is away.
     """
     if (own := read_started(folder)) is None:
         return False
     latest = mirrored.started
     note = folder / SUCCESSOR
     if latest is not None and latest.run_id == own.run_id and not own.knows(latest.began_ms):
-        note_successor(folder, latest.began_ms)
+        if remembers:
+            note_successor(folder, latest.began_ms)
         return True
     fix = "It says that the run has gone on elsewhere. To resume here all the same, delete it."
     return note.exists() and not own.knows(read_json(note, int, fix))

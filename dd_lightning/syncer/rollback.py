@@ -24,24 +24,27 @@ from dd_lightning.records.running_summary import STATE
 from dd_lightning.records.tape import SUMMARY, TAPE, TapeWriter, last_second
 from dd_lightning.records.tape_parts import copy_tape
 from dd_lightning.settings.masking import bare_url
-from dd_lightning.settings.yaml_files import read_stored, write_stored
+from dd_lightning.settings.yaml_files import write_stored
 from dd_lightning.stored.checkpoint import (
     STATE_KEY,
     WholeCheckpoint,
     load_checkpoint,
 )
 from dd_lightning.syncer.folder import (
+    CONFIG,
+    SYNCER_CONFIG,
     RunLock,
     list_checkpoints,
     number_of,
     read_started,
 )
 from dd_lightning.syncer.history import UNDONE, read_history
+from dd_lightning.syncer.opening import open_run
 from dd_lightning.syncer.parts import Choice, find_checkpoint
 from dd_lightning.transport.keys import ALLOWED_FILE, LEARNER, OPERATOR, new_keys, read_allowed
 
 log = logging.getLogger(__name__)
-BRANCHED = ("config.yaml", "syncer.yaml", STATE)  # files of a run that a branch begins with
+BRANCHED = (CONFIG, SYNCER_CONFIG, STATE)  # files of a run that a branch begins with
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -204,10 +207,9 @@ def separate_branch(run: Path, into: Path, run_id: str) -> list[str]:
 
     With new keys a site keeps the branch's checkpoints apart from those of the old run.
     """
-    config = into / "config.yaml"
     allowed = run / "keys" / ALLOWED_FILE
     said = []
-    values = read_stored(config) if config.exists() else {}
+    values = open_run(into).settings
     launcher = values.get("launcher", {})
     if launcher.get("keys") and allowed.exists():
         holders = (entry.partition(" ") for entry in read_allowed(allowed).values())
@@ -217,7 +219,7 @@ def separate_branch(run: Path, into: Path, run_id: str) -> list[str]:
     if launcher.get("mirror"):
         place, mark, query = launcher["mirror"].partition("?")
         launcher["mirror"] = f"{place.rstrip('/')}/branch-{run_id}{mark}{query}"
-        write_stored(config, values)
+        write_stored(into / CONFIG, values)
         said.append(f"the branch's mirror is {bare_url(launcher['mirror'])}")
     return said
 

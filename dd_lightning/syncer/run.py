@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 import msgspec
-import yaml
 from lightning.pytorch import Callback, LightningModule, Trainer
 
 from dd_lightning.algorithm.checks import refuse
@@ -59,8 +58,8 @@ from dd_lightning.syncer.history import is_sound_with_parts, read_history
 from dd_lightning.syncer.mirror import Mirrored, MirrorError, Replaced, set_tape_aside, within
 from dd_lightning.syncer.mirror_claims import lacking
 from dd_lightning.syncer.module import RoundStream, SyncerModule
+from dd_lightning.syncer.opening import Past, open_run
 from dd_lightning.syncer.parts import mapped_parameters, newest_whole
-from dd_lightning.syncer.resuming import Past
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.server import SyncerServer
 from dd_lightning.syncer.settings import SyncerSettings
@@ -635,11 +634,8 @@ class SyncerRun:
 
     def _described(self) -> Mapping[str, Any]:
         """The launcher's configuration where there is one, else ours."""
-        file = self._settings.run_dir / "config.yaml"
-        found = yaml.safe_load(file.read_text()) if file.is_file() else None
-        if not isinstance(found, dict):
-            found = {"mode": "processes", **self.config.to_dict(), "run_id": ""}
-        return without_paths(found)
+        own = {"mode": "processes", **self.config.to_dict(), "run_id": ""}
+        return without_paths(open_run(self._settings.run_dir).settings or own)
 
     def _write_end(self, status: str) -> None:
         """The server thread has ended (or is lost): this thread is the tape's writer now."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import argparse
 import importlib.util
+import logging
 import warnings
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from dd_lightning.algorithm.checks import check_choice, refuse
-from dd_lightning.errors import SettingError
+from dd_lightning.errors import REPLACED, SettingError
 from dd_lightning.files import local_path
 from dd_lightning.protocol.config import AUTO, SyncerConfig
 from dd_lightning.protocol.defaults.presets import PRESETS
@@ -27,23 +28,23 @@ from dd_lightning.syncer.folder import (
     LOCK,
     cut_file,
     list_checkpoints,
-    newest_checkpoint,
     read_manifest,
     read_started,
 )
-from dd_lightning.syncer.mirror import Mirror, within
+from dd_lightning.syncer.mirror import LOOK_S, Mirror, MirrorError, within
 from dd_lightning.syncer.mirror_seal import code_in
-from dd_lightning.syncer.resuming import LOOK_S, Past, continued, find_past, still_given
+from dd_lightning.syncer.opening import Past, StoredRun, open_run
+from dd_lightning.syncer.resuming import continued, still_given
 from dd_lightning.transport.addresses import (
     Address,
     is_loopback,
     parse_address,
     part_folder,
-    part_name,
     parts_in,
 )
 from dd_lightning.transport.keys import SyncerKeys, load_syncer_keys
 
+log = logging.getLogger(__name__)
 STAY_S = 365 * 86400  # timeouts.stay with --stay
 
 
@@ -88,10 +89,8 @@ def parse(argv: list[str]) -> SyncerSettings:
     _check_count(whole_run, count)
     if index:
         return _of_a_further_syncer(arguments, overrides, run_dir)
-    mirror = None
-    if arguments.mirror is not None:
-        mirror = Mirror(arguments.mirror, part_name(index, count) if count > 1 else "")
-    past = _find_past(arguments, run_dir, mirror)
+    run = _open(arguments, open_run(whole_run, arguments.mirror, count))
+    mirror, past = run.mirror, _past_of(arguments, run)
     resume = arguments.resume or (arguments.auto_resume and bool(past.started or past.config))
     if mirror is not None:
         mirror.trusted |= code_in(given)
@@ -274,14 +273,37 @@ def _check_count(run: Path, count: int) -> None:
         raise refuse("--run-dir", str(run), "a folder whose run has as many syncers", fix)
 
 
-def _find_past(arguments: argparse.Namespace, run_dir: Path, mirror: Mirror | None) -> Past:
+def _open(arguments: argparse.Namespace, run: StoredRun) -> StoredRun:
+    """Return the run, unless it needs a silent mirror, or the mirror holds another history."""
+    mirror, (newest, _) = run.mirror, run.own_past
     may_resume = arguments.resume or arguments.auto_resume
-    past = find_past(run_dir, mirror, needs_mirror=may_resume and not arguments.from_learners)
+    if mirror is None:
+        return run
+    if newest is None and may_resume and not arguments.from_learners:
+        try:
+            return run.insisting()
+        except MirrorError as error:
+            raise MirrorError(
+                f"--run-dir has no checkpoint, and --mirror does not answer ({error}). Try "
+                "again; if the mirror is lost, give --resume --from-learners."
+            ) from error
+    if run.silence:
+        log.warning("the mirror does not answer (%s); starting without what it holds", run.silence)
+    if newest is not None and run.started is not None and run.is_mirror_of_another_run:
+        allowed = f"the mirror of run {run.started.run_id}, or an empty place"
+        raise refuse("--mirror", mirror.url, allowed, f"It holds run {run.mirrored.run_id}.")
+    if newest is not None and run.is_superseded:
+        raise SettingError(
+            f"the run has gone on elsewhere since it was last started in {run.first}, {REPLACED}. "
+            f"To take it over from {mirror.url}, give an empty --run-dir, and the current --allow."
+        )
+    return run
+
+
+def _past_of(arguments: argparse.Namespace, run: StoredRun) -> Past:
+    mirror, past = run.mirror, run.past()
     if mirror and past.is_mirror_ahead and arguments.auto_resume and not arguments.resume:
         _check_not_ended(mirror, past)
-    if arguments.from_learners and not past.is_mirror_ahead:
-        is_damaged = newest_checkpoint(run_dir / "syncer", verify=True) is None
-        return replace(past, config=None) if is_damaged else past
     return past
 
 

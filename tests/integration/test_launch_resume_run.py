@@ -15,8 +15,8 @@ import psutil
 import pytest
 
 from dd_lightning.records import read_tape
-from dd_lightning.syncer.checkpoints import read_config
 from dd_lightning.syncer.folder import list_checkpoints
+from dd_lightning.syncer.history import read_core
 from tests.tapes import SCHEMA
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.slow]
@@ -145,7 +145,7 @@ def test_a_finished_run_is_extended(launch, text, tmp_path):
     merges = ("merge_threads=2", "algorithm.merge=average", "algorithm.grace_cap=5")
     second = launch("launcher.resume=last", "trainer.max_steps=100", *merges)
     assert second.wait(timeout=WAIT_S) == 0, said.read_text()
-    ran_with = read_config(list_checkpoints(folder / "syncer")[0])
+    ran_with = read_core(list_checkpoints(folder / "syncer")[0])["config"]
     assert ran_with["merge_threads"] == 2
     assert (ran_with["algorithm"]["merge"], ran_with["algorithm"]["grace_cap"]) == ("average", 5)
     summary = json.loads((folder / "summary.json").read_text())

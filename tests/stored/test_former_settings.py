@@ -6,11 +6,11 @@ import pytest
 
 from dd_lightning.algorithm.checks import CODECS, resolve
 from dd_lightning.algorithm.codecs import BFloat16Codec
-from dd_lightning.commands.export_sources import read_task
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.settings.yaml_files import read_stored, write_stored
 from dd_lightning.stored.settings import FORMER_EXPORTS
 from dd_lightning.syncer.mirror_seal import code_in
+from dd_lightning.syncer.opening import open_run
 from dd_lightning.syncer.resuming import continued
 
 pytestmark = pytest.mark.unit
@@ -23,7 +23,7 @@ THEN = {
 def test_every_former_export_in_a_stored_file_is_imported(tmp_path):
     file = tmp_path / "config.yaml"
     write_stored(file, {"task": {"all": [{"_target_": path} for path in FORMER_EXPORTS]}})
-    for task in (read_stored(file)["task"], read_task(file)):
+    for task in (read_stored(file)["task"], open_run(file.parent).settings["task"]):
         names = [pkgutil.resolve_name(one["_target_"]).__name__ for one in task["all"]]
         assert names == [path.rpartition(".")[2] for path in FORMER_EXPORTS]
 

@@ -21,7 +21,7 @@ from dd_lightning.syncer.mirror_seal import (
     unseal,
 )
 from dd_lightning.syncer.mirror_store import Store
-from dd_lightning.syncer.resuming import find_past
+from dd_lightning.syncer.opening import open_run
 from dd_lightning.syncer.settings import parse
 from tests.saved_states import checkpoint_of
 
@@ -300,7 +300,7 @@ def test_a_backup_does_not_overwrite_what_it_lacks(site, later, said) -> None:
     (site.empty / "syncer/step-1-1.ckpt").rename(site.empty / "syncer/step-2-1.ckpt")
     with pytest.raises(MirrorError, match=f"{said}.* folder has 100"):
         Mirror(site.url).copy(site.empty, FIRST, keep=2)
-    assert find_past(site.empty, Mirror(site.url), needs_mirror=True).is_mirror_ahead
+    assert open_run(site.empty, site.url).past().is_mirror_ahead
     assert site.fetch() == ["step-1-2.ckpt"]
     assert (site.empty / "syncer/undone/step-2-1.ckpt").exists()
 

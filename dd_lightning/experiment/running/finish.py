@@ -14,10 +14,9 @@ from typing import Any
 
 from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.records.loggers import close_logs, follow_tape
-from dd_lightning.records.running_summary import read_record, read_results
+from dd_lightning.records.running_summary import read_record, read_results, summary_of
 from dd_lightning.records.summary import write_summary
 from dd_lightning.records.tape import FIGURES, SUMMARY, TAPE, TapeWriter
-from dd_lightning.records.whole_run import is_one_syncer, other_syncers, whole_summary
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.folder import read_started
 from dd_lightning.syncer.status import without_paths
@@ -50,9 +49,7 @@ def finish_run(
         except ImportError as error:  # the summary is written by then
             log.warning("no figures and no report.html: %s", error)
     else:
-        folders = (folder, *other_syncers(folder))
-        first, *others = (read_results(part).reader.summary() for part in folders)
-        write_summary(folder, whole_summary(first, others, is_one_syncer(folder)))
+        write_summary(folder, summary_of(folder, read_results(folder)))
     if loggers:
         _finish_loggers(folder, loggers)
 

@@ -54,7 +54,7 @@ from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.stored.checkpoint import STATE_KEY
 from dd_lightning.syncer.folder import list_checkpoints
-from dd_lightning.syncer.parts import find_checkpoint, syncer_folders
+from dd_lightning.syncer.opening import open_run
 from dd_lightning.theta import (
     SyncerCheckpoint,
     load_theta,
@@ -340,13 +340,12 @@ def load_trained(path: Path, run: Path | None = None) -> Trained:
     if not path.exists():
         raise SettingError(f"{path} does not exist; allowed: a run folder, or a model's file.")
     folder = run or (path if path.is_dir() else _run_of(path))
-    if not (folder / CONFIG).is_file():
+    if not (values := open_run(folder).settings):
         raise SettingError(
             f"{folder} has no {CONFIG}; allowed: a run folder of `dd-lightning launch`."
         )
-    values = read_stored(folder / CONFIG)
-    if path.is_dir() and any(map(list_checkpoints, syncer_folders(path))):
-        theta = read_whole(find_checkpoint(syncer_folders(path)[0]))
+    if path.is_dir() and list_checkpoints(open_run(path).checkpoints):
+        theta = read_whole(open_run(path).checkpoint())
         return _loaded(values, theta.path, lambda module: _load_checkpoint(module, theta))
     file = _newest_file(path) if path.is_dir() else path
     return _loaded(values, file, lambda module: _load(module, file, as_scored=path.is_dir()))

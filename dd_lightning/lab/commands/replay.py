@@ -28,10 +28,11 @@ from dd_lightning.algorithm.checks import MERGE_RULES
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.records import read_tape
-from dd_lightning.records.whole_run import other_syncers
 from dd_lightning.settings.masking import is_record_of
-from dd_lightning.settings.yaml_files import read_stored
-from dd_lightning.transport.addresses import each_syncer, whole_run
+from dd_lightning.stored.event_log import further_logs
+from dd_lightning.syncer.folder import CONFIG
+from dd_lightning.syncer.opening import StoredRun, open_run
+from dd_lightning.transport.addresses import whole_run
 from dd_lightning.version import __version__
 
 TAPE = "tape.jsonl"
@@ -49,15 +50,15 @@ def main(argv: list[str] | None = None) -> int:
 
     tape = arguments.tape
     if tape.is_dir():
-        tape = Path(each_syncer(str(tape))[0]) / TAPE
+        tape = open_run(tape).tape
     if not tape.is_file():
         raise SettingError(
             f"the event log is {str(arguments.tape)!r}; allowed: a tape.jsonl, or a run folder."
         )
-    if other_syncers(whole_run(tape.parent)):
+    if further_logs(whole_run(tape.parent)):
         raise SettingError(
-            f"{tape} covers one part of the model, since each syncer had its own before "
-            "0.9.0; allowed: the event log of a whole run."
+            f"{tape} covers one part of the model, since each syncer wrote its own; "
+            "allowed: the event log of a whole run."
         )
     sets = [read_set(text) for text in arguments.set]
     sets += [(MERGE, arguments.merge)] if arguments.merge else []
@@ -100,7 +101,7 @@ def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
         logging.getLogger(name).setLevel(logging.ERROR)
     script = Script(read_tape(tape, needs_all=True))
     try:
-        settings = check_settings(_with_folders(script.config, tape.parent / "config.yaml"))
+        settings = check_settings(_with_folders(script.config, open_run(tape.parent)))
     except KeyError as error:
         raise SettingError(
             f"the event log's configuration has no {error}: it is of another version; replay it "
@@ -124,16 +125,16 @@ def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-def _with_folders(config: dict[str, Any], file: Path) -> dict[str, Any]:
+def _with_folders(config: dict[str, Any], run: StoredRun) -> dict[str, Any]:
     """The tape's configuration, which names no folders or secrets; the run's own if that fits."""
     from dd_lightning.syncer.mirror_seal import RECOVERY_KEY, code_in
     from dd_lightning.syncer.status import without_paths
 
-    known = read_stored(file) if file.is_file() else None
-    is_mirrored = (file.parent / RECOVERY_KEY).exists()  # so others may have written the tape
+    known, file = run.settings, run.folder / CONFIG  # a pair
+    is_mirrored = (run.folder / RECOVERY_KEY).exists()  # so others may have written the tape
     if is_mirrored and (names := code_in(config) - code_in(known)):
         raise SettingError(f"the event log names code that {file} does not: {sorted(names)}.")
-    return known if known is not None and is_record_of(config, without_paths(known)) else config
+    return known if known and is_record_of(config, without_paths(known)) else config
 
 
 def _in_words(found: Mapping[str, Any]) -> str:

@@ -22,6 +22,7 @@ from dd_lightning.records.quality import own_metric, validation_set_of
 from dd_lightning.records.tape import runs_in
 from dd_lightning.settings.nested import flatten, is_below
 from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.syncer.opening import open_run
 
 VALIDATION_LOSS = "validation_loss"
 TRAIN_LOSS = "train_loss"
@@ -107,7 +108,7 @@ def shown_of(folder: Path) -> Shown:
 
 def _logged_runs(folder: Path) -> tuple[list[StudyRun], list[dict[str, Any]]]:
     """Return the folder's runs that were logged to Aim, and the state of each one's logger."""
-    from dd_lightning.lab.report.study import CONFIG, recorded_overrides  # imports pandas
+    from dd_lightning.lab.report.study import recorded_overrides  # imports pandas
 
     runs = []
     states = []
@@ -116,7 +117,7 @@ def _logged_runs(folder: Path) -> tuple[list[StudyRun], list[dict[str, Any]]]:
         if not state_file.is_file():
             continue
         states.append(read_json(state_file, dict, "Delete it to leave that run out."))
-        config = read_stored(run / CONFIG) if (run / CONFIG).is_file() else {}
+        config = open_run(run).settings
         overrides = given_values(recorded_overrides(run) or ())
         summary = {"seed": config.get("seed")}
         runs.append(StudyRun(summary, config=config, given=overrides, folder=run))

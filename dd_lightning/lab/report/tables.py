@@ -14,14 +14,14 @@ from dd_lightning.experiment.settings.study import LOSS
 from dd_lightning.lab.report.grouping import SEED, Grouping
 from dd_lightning.lab.report.measures import MEASURES, OF_MERGES, StudyRun, measure_of
 from dd_lightning.lab.report.stored_settings import given_values
-from dd_lightning.lab.report.study import CONFIG, read_study, recorded_overrides
+from dd_lightning.lab.report.study import read_study, recorded_overrides
 from dd_lightning.records import read_tape
 from dd_lightning.records.points import Points
 from dd_lightning.records.running_summary import read_record, read_results
 from dd_lightning.records.summary import read_summary
 from dd_lightning.records.tape import SUMMARY, TAPE, runs_in
 from dd_lightning.settings.masking import mask
-from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.syncer.opening import open_run
 
 POINT = ("name", "subset", "learner", "fragment", "step", "seconds", "tokens_merged", "value")
 
@@ -94,7 +94,7 @@ def _read_run(folder: Path) -> StudyRun:
         summary["status"] = "unfinished"
     elif (folder / SUMMARY).is_file():  # It also has the traffic of a run's other syncers.
         summary = read_summary(folder)
-    config = read_stored(folder / CONFIG) if (folder / CONFIG).is_file() else record.reader.config
+    config = open_run(folder).settings or record.reader.config
     overrides = given_values(recorded_overrides(folder) or ())
     series = record.series.without_stops()
     return StudyRun(summary, series, folder=folder, config=config, given=overrides)

@@ -44,7 +44,8 @@ from dd_lightning.experiment.settings.faults import (
 )
 from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.lab.network.link import Direction, LinkModel, LinkPath, PathFaults
-from dd_lightning.records.tape import SCHEMA, TapeWriter
+from dd_lightning.records.tape import TapeWriter
+from dd_lightning.stored.event_log import SCHEMA
 from dd_lightning.syncer.status import package_versions, without_paths
 
 INFINITY = float("inf")

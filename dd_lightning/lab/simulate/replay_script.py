@@ -207,7 +207,7 @@ class Script:
         if "step" not in event:
             raise CannotReplay(
                 f"the chaos plan overwrote parameters of learner {event['target']} (poison), and "
-                "an event log from before 0.3.0 does not say at which step"
+                "the event log does not say at which step"
             )
         own = [one for one in self.lives.values() if one.learner == event["target"]]
         [one for one in own if one.joins[0].row["t_s"] <= event["fired"]][-1].poisons.append(event)
@@ -320,7 +320,7 @@ class Script:
         if event["verdict"] == "non-finite" and not self._has_reloads:
             raise CannotReplay(
                 f"learner {event['learner']} diverged (a contribution was not finite) and may "
-                "have been told to reload the global weights, which an event log before 0.3.0 lacks"
+                "have been told to reload the global weights, which the event log does not say"
             )
         if event["verdict"] not in ("accepted", "late"):
             return

@@ -8,7 +8,6 @@ import logging
 import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import yaml
 
@@ -20,9 +19,8 @@ from dd_lightning.files import local_path, write_atomically
 from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.masking import bare_url
 from dd_lightning.settings.overrides import setting_as_typed
-from dd_lightning.syncer.folder import RunLock, read_started
+from dd_lightning.syncer.folder import RunLock
 from dd_lightning.syncer.history import read_history
-from dd_lightning.syncer.mirror_claims import is_superseded, lacking
 from dd_lightning.syncer.mirror_seal import (
     RECOVERY_KEY,
     code_in,
@@ -30,11 +28,8 @@ from dd_lightning.syncer.mirror_seal import (
     read_recovery_key,
     unseal,
 )
+from dd_lightning.syncer.opening import StoredRun, open_run
 from dd_lightning.syncer.parts import syncer_folders
-from dd_lightning.transport.addresses import part_name, parts_in
-
-if TYPE_CHECKING:
-    from dd_lightning.syncer.mirror import Contents, Mirror
 
 SETTING = "launcher.recovery_key"
 
@@ -63,48 +58,6 @@ def _own_key(run: Path, given: str) -> bytes:
     return key
 
 
-def follow_mirror(run: Path, url: str, given_key: str | None, say: Callable[[str], None]) -> None:
-    """Compare a folder that holds a run with its mirror, before it is resumed.
-
-    A superseded folder takes the run back only if it is given the recovery key. One that is merely
-    behind, as a backup is, gets the current keys and settings, and its syncer fetches the rest.
-
-    Raises:
-        SettingError: the folder is superseded, or the key is another run's.
-        OutageError: as `take_over`.
-    """
-    from dd_lightning.syncer.mirror import Contents, Mirror, MirrorError, within  # imports torch
-    from dd_lightning.syncer.resuming import GLANCE_S
-
-    key_file = run / RECOVERY_KEY if given_key is None else local_path(SETTING, given_key)
-    if given_key is not None:
-        _own_key(run, given_key)
-    count = parts_in(run)
-    folder = run / "syncer"
-    mirror = Mirror(url, part_name(0, count) if count > 1 else "")
-    mirrored = Contents()
-    with _quiet(), contextlib.suppress(MirrorError):  # the syncer warns, and compares later
-        mirrored = within(GLANCE_S, mirror.contents)
-    if is_superseded(folder, mirrored):
-        if given_key is None:
-            raise SettingError(
-                f"the run has gone on elsewhere since it was last started in {run}, so this folder "
-                "is not resumed. To end the run there and take it over with its current weights, "
-                f"keys and settings, add {setting_as_typed(SETTING, str(key_file))}, and this "
-                "machine's launcher.listen and launcher.address."
-            )
-        take_over(run, url, given_key, say)
-    elif mirrored.copies and mirrored.copies[0].sealed and key_file.exists():
-        started = read_started(folder)
-        is_ours = started is not None and started.run_id == mirrored.run_id
-        shortfall = lacking(folder, mirrored.copies[0])
-        if is_ours and (shortfall or given_key is not None):
-            files = _open(mirrored, mirror.url, read_recovery_key(key_file), key_file)
-            if shortfall and not (run / mirrored.copies[0].checkpoint).exists():
-                say(f"{shortfall}: the run goes on with the mirror's weights, keys and settings")
-                _write(run, files)
-
-
 @contextlib.contextmanager
 def _quiet() -> Iterator[None]:
     logging.disable(logging.INFO)  # a store's client says where it has found each setting
@@ -115,43 +68,73 @@ def _quiet() -> Iterator[None]:
 
 
 @_quiet()
-def take_over(run: Path, url: str, given_key: str | None, say: Callable[[str], None]) -> None:
-    """Fill a new or superseded folder from the mirror. If that is cut short, it can be repeated.
+def follow_mirror(folder: Path, url: str, given: str | None, say: Callable[[str], None]) -> None:
+    """Bring a folder up to its mirror before it is resumed. If that is cut short, repeat it.
+
+    A new folder takes the run over, and so does a superseded one that is `given` the recovery key.
+    One that is merely behind, as a backup is, gets the current keys and settings, and its syncer
+    fetches the rest.
 
     Raises:
         SettingError: the key is missing or wrong, or the mirror holds no launched run.
-        OutageError: the mirror does not answer.
+        OutageError: the mirror is needed, and does not answer.
     """
-    from dd_lightning.syncer.mirror import Mirror, MirrorError, within  # imports torch
-    from dd_lightning.syncer.resuming import LOOK_S
-
-    key_file = run / RECOVERY_KEY if given_key is None else local_path(SETTING, given_key)
-    if given_key is None and not key_file.exists():
+    key_file = folder / RECOVERY_KEY if given is None else local_path(SETTING, given)
+    is_new = not open_run(folder).is_launched
+    if is_new and given is None and not key_file.exists():
         raise SettingError(
-            f"{run} holds no run. To take one over from launcher.mirror, add {SETTING}=FILE: your "
-            f"copy of {RECOVERY_KEY}, which its launch has told you to keep. To start a new run, "
-            "leave launcher.resume out."
+            f"{folder} holds no run. To take one over from launcher.mirror, add {SETTING}=FILE: "
+            f"your copy of {RECOVERY_KEY}, which its launch has told you to keep. To start a new "
+            "run, leave launcher.resume out."
         )
+    if given is not None and not is_new:
+        _own_key(folder, given)
+    run = open_run(folder, url)
+    if not is_new and run.is_superseded and given is None:
+        raise SettingError(
+            f"the run has gone on elsewhere since it was last started in {folder}, so this folder "
+            "is not resumed. To end the run there and take it over with its current weights, "
+            f"keys and settings, add {setting_as_typed(SETTING, str(key_file))}, and this "
+            "machine's launcher.listen and launcher.address."
+        )
+    if is_new or run.is_superseded:
+        _take_over(run, key_file, say)
+        return
+    newest = next((copy for copy in run.mirrored.copies[:1] if copy.sealed), None)
+    is_ours = run.started is not None and not run.is_mirror_of_another_run
+    if newest and is_ours and key_file.exists() and (run.lacking or given is not None):
+        files = _sealed_files(run, key_file)
+        if run.lacking and not (folder / newest.checkpoint).exists():
+            say(f"{run.lacking}: the run goes on with the mirror's weights, keys and settings")
+            _write(folder, files)
+
+
+def _take_over(run: StoredRun, key_file: Path, say: Callable[[str], None]) -> None:
+    """Fill a new or superseded folder from the mirror, whose checkpoint has all parts."""
+    from dd_lightning.syncer.mirror import MirrorError  # imports torch
+
     key = read_recovery_key(key_file)
+    folder = run.folder
     try:
-        count = within(LOOK_S, Mirror(url).count_syncers)
-        mirror = Mirror(url, part_name(0, count) if count > 1 else "")
-        contents = within(LOOK_S, mirror.contents)
-        files = _open(contents, mirror.url, key, key_file)
-        mirror.trusted = code_in(yaml.safe_load(files.get(SYNCER_CONFIG, b"")))
-        mirror.check_code(contents)
-        for folder in filter(Path.exists, syncer_folders(run)):
-            RunLock(folder, claim=False).release()  # no syncer runs here
-        say(f"taking over run {contents.run_id} from {mirror.url}")
+        run = run.insisting()
+        files = _sealed_files(run, key_file)
+        assert run.mirror is not None
+        run.mirror.trusted = code_in(yaml.safe_load(files.get(SYNCER_CONFIG, b"")))
+        run.mirror.check_code(run.mirrored)
+        for own in filter(Path.exists, syncer_folders(folder)):
+            RunLock(own, claim=False).release()  # no syncer runs here
+        say(f"taking over run {run.mirrored.run_id} from {run.mirror.url}")
         for name in (CONFIG, SUMMARY):
-            (run / name).unlink(missing_ok=True)
-        for folder in syncer_folders(run):
-            _set_aside(folder, say)
-        _fetch(run, count, mirror, contents)
+            (folder / name).unlink(missing_ok=True)
+        for own in syncer_folders(folder):
+            _set_aside(own, say)
+        make_folders(folder, run.syncers)
+        (folder / "syncer").mkdir(parents=True, exist_ok=True)
+        run.mirror.fetch(run.mirrored, folder)
     except MirrorError as error:
         raise OutageError(f"launcher.mirror does not answer ({error}). Try again.") from error
-    make_recovery_key(run, key)
-    _write(run, files)
+    make_recovery_key(folder, key)
+    _write(folder, files)
 
 
 def _set_aside(folder: Path, say: Callable[[str], None]) -> None:
@@ -168,29 +151,24 @@ def _write(run: Path, files: dict[str, bytes]) -> None:
         write_atomically(run / name, files[name], private=True)
 
 
-def _open(first: Contents, url: str, key: bytes, key_file: Path) -> dict[str, bytes]:
+def _sealed_files(run: StoredRun, key_file: Path) -> dict[str, bytes]:
     """Decrypt the settings and keys in the mirror's newest copy. Raises SettingError."""
-    if not first.copies:
+    assert run.mirror is not None
+    mirrored, url = run.mirrored, run.mirror.url  # a pair
+    if not mirrored.copies:
         raise SettingError(
             f"launcher.mirror is {url!r}, which holds no checkpoint; allowed: the mirror of a run. "
             "Check the URL. Each job of a sweep has a folder of its own below the sweep's."
         )
-    if not first.copies[0].sealed:
+    if not mirrored.copies[0].sealed:
         raise SettingError(
-            f"{url} holds run {first.run_id} without a launcher's settings and keys, as after "
-            "`dd-lightning syncer` or a version before 0.6. Resume a backup of its folder, or go "
-            "on with `dd-lightning syncer --resume --mirror URL` and the run's --key and --allow."
+            f"{url} holds run {mirrored.run_id} without a launcher's settings and keys, as after "
+            "`dd-lightning syncer`. Resume a backup of its folder, or go on with "
+            "`dd-lightning syncer --resume --mirror URL` and the run's --key and --allow."
         )
-    if (files := unseal(first.copies[0].sealed, key)) is None:
+    if (files := unseal(mirrored.copies[0].sealed, read_recovery_key(key_file))) is None:
         raise SettingError(
-            f"the recovery key {key_file} does not open run {first.run_id} in {url}; allowed: a "
+            f"the recovery key {key_file} does not open run {mirrored.run_id} in {url}; allowed: a "
             f"copy of that run's {RECOVERY_KEY}."
         )
     return files
-
-
-def _fetch(run: Path, count: int, mirror: Mirror, contents: Contents) -> None:
-    """Fetch the newest checkpoint. The first syncer's mirror has all of its parts."""
-    make_folders(run, count)
-    (run / "syncer").mkdir(parents=True, exist_ok=True)
-    mirror.fetch(contents, run)

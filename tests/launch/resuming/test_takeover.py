@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dd_lightning.errors import SettingError
-from dd_lightning.launch.resuming.takeover import follow_mirror, provide_key, take_over
+from dd_lightning.launch.resuming.takeover import follow_mirror, provide_key
 from dd_lightning.syncer.mirror import Mirror
 from dd_lightning.syncer.mirror_seal import RECOVERY_KEY
 from tests.syncer.test_mirror import FIRST, Site, after
@@ -28,7 +28,7 @@ def site(tmp_path):
 def test_the_key_may_have_passed_through_an_editor_and_stays_the_runs(site, tmp_path):
     key, kept = (site.run / RECOVERY_KEY).read_text(), tmp_path / "kept.txt"
     kept.write_text(f"\ufeff {key}\r\n")
-    take_over(site.empty, site.url, str(kept), print)
+    follow_mirror(site.empty, site.url, str(kept), print)
     assert {name: (site.empty / name).read_text() for name in FILES} == FILES
     assert (site.empty / "syncer/step-1-1.ckpt").exists()
     assert provide_key(site.empty, site.url, None) == []
@@ -50,14 +50,14 @@ def test_a_refusal_names_its_cause_and_writes_nothing(site, tmp_path):
         (plain.url, key, "without a launcher's settings"),
     ]:
         with pytest.raises(SettingError, match=said):
-            take_over(tmp_path / "new", url, given, print)
+            follow_mirror(tmp_path / "new", url, given, print)
     assert not (tmp_path / "new").exists()
 
 
 def test_a_superseded_folder_needs_the_key_and_gets_the_current_keys(site, tmp_path):
     key = str(site.run / RECOVERY_KEY)
     follow_mirror(site.run, site.url, None, pytest.fail)
-    take_over(site.empty, site.url, key, print)
+    follow_mirror(site.empty, site.url, key, print)
     (site.empty / "keys/allowed.yaml").write_text("revoked")
     Mirror(site.url).copy(site.empty, after(FIRST, 2000, FIRST), keep=2)
     for url in (site.url, str(tmp_path / "away")):
@@ -70,7 +70,7 @@ def test_a_superseded_folder_needs_the_key_and_gets_the_current_keys(site, tmp_p
 
 
 def test_a_backup_gets_the_current_keys(site):
-    take_over(site.empty, site.url, str(site.run / RECOVERY_KEY), print)
+    follow_mirror(site.empty, site.url, str(site.run / RECOVERY_KEY), print)
     (site.run / "keys/allowed.yaml").write_text("revoked")
     site.write(2, tokens_merged=5)
     follow_mirror(site.empty, site.url, None, print)
