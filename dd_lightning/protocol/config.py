@@ -42,7 +42,7 @@ from dd_lightning.settings.fields import (
     fields_of,
 )
 from dd_lightning.settings.reading import check_fields, read_struct
-from dd_lightning.stored.settings import FORMAT, migrate_given, migrate_settings
+from dd_lightning.stored.settings import FORMAT, migrate_given
 
 __all__ = ["AUTO", "AlgorithmConfig", "SyncerConfig", "Timeouts"]
 
@@ -470,7 +470,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
         Raises SettingError if a setting differs that a resumed run cannot change.
         """
-        before = defaults_of(AlgorithmConfig) | migrate_settings(config)["algorithm"]
+        before = defaults_of(AlgorithmConfig) | config["algorithm"]
         kept = {name: automatic.value_of(before, name) for name in self.undecided}
         for name in ("average_tensors", "weights", "merge", "apply", "codec"):
             if getattr(self.algorithm, name) == AUTO:

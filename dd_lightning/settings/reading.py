@@ -88,10 +88,10 @@ def warn(sentence: str) -> None:
     warnings.warn(sentence, stacklevel=2)
 
 
-def did_you_mean(given: object, allowed: Iterable[str], prefix: str = "") -> str:
-    """Return a sentence with the allowed name that is most like the given one, or ""."""
-    near = difflib.get_close_matches(str(given), list(allowed), n=1)
-    return f" Did you mean {prefix}{near[0]}?" if near else ""
+def did_you_mean(given: object, allowed: Iterable[str], prefix: str = "", most: int = 1) -> str:
+    """Return a sentence with the allowed names that are most like the given one, or ""."""
+    near = difflib.get_close_matches(str(given), list(allowed), n=most)
+    return f" Did you mean {' or '.join(prefix + name for name in near)}?" if near else ""
 
 
 def in_words(kind: Any, value: Any = None) -> str:

@@ -22,6 +22,7 @@ from typing import Any
 from dd_lightning.checksums import DamagedFile, is_sound
 from dd_lightning.errors import SettingError
 from dd_lightning.files import copy_atomically, replacing
+from dd_lightning.stored.settings import migrate_settings
 
 FORMAT = 10
 STATE_KEY = "decoupled_diloco_syncer"  # in a checkpoint: what a restart needs
@@ -119,6 +120,11 @@ def load_checkpoint(path: Path) -> State:
     contents: State = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
     if STATE_KEY in contents and contents[STATE_KEY].get("format", 1) < FORMAT:
         contents[STATE_KEY] = _migrate_state(contents[STATE_KEY], path)
+    state = contents.get(STATE_KEY, {})
+    if state.get("format") == FORMAT:  # The settings in it have a format of their own.
+        for holder in (state, state["core"]):
+            if "config" in holder:
+                holder["config"] = migrate_settings(holder["config"])
     return contents
 
 

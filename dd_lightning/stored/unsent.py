@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from dd_lightning.stored.learner_state import migrate_ledger
+from dd_lightning.stored.settings import migrate_settings
 from dd_lightning.stored.several_syncers import interleaved
 
 FORMAT = 4
@@ -42,6 +43,8 @@ def _todays_messages(part: Mapping[str, Any]) -> dict[str, str]:
         # A syncer of 0.9.0 told older learners version 2, and hid the true one here.
         if "auto_version" in algorithm.get("outer", {}):
             algorithm["auto_version"] = algorithm["outer"].pop("auto_version")
+        if algorithm:
+            fields["config"] = migrate_settings(fields["config"])
         messages[kind] = json.dumps(fields)
     return messages
 

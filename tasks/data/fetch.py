@@ -29,7 +29,7 @@ from fsspec.callbacks import Callback
 from fsspec.implementations.local import LocalFileSystem
 
 from dd_lightning.errors import OutageError, SettingError
-from dd_lightning.files import appearing
+from dd_lightning.files import appearing, is_url
 
 from . import web
 from .progress import ProgressLog
@@ -80,9 +80,9 @@ class Progress(Callback):
             raise Abandoned
 
 
-def is_url(path: str) -> bool:
-    """Whether `path` names a protocol."""
-    return "://" in path
+def is_remote(path: str) -> bool:
+    """Whether `path` is a URL or a command, and so no path of this machine."""
+    return is_url(path) or path.startswith(PIPE)
 
 
 def known_to_fsspec(url: str) -> bool:
@@ -109,7 +109,7 @@ def file_system(url: str) -> tuple[Any, str]:
         ) from error
 
 
-def local_path(url: str) -> Path | None:
+def path_on_disk(url: str) -> Path | None:
     """The file or folder on this machine that `url` names; None if it is elsewhere."""
     if not is_url(url):
         return Path(url)
@@ -257,7 +257,7 @@ def open_file(
         OSError: of a file on this machine.
     """
     is_command = typed and url.startswith(PIPE)
-    if not is_command and (path := local_path(url)) is not None:
+    if not is_command and (path := path_on_disk(url)) is not None:
         with path.open("rb", buffering=BUFFER_BYTES) as file:
             yield file
         return

@@ -170,7 +170,7 @@ def estimate_bytes(files: Sequence[File]) -> int:
         if file.size is None and not file.url.startswith(fetch.PIPE):
             unknown[os.path.splitext(file.name)[1]].append(file.url)
     for urls in unknown.values():
-        if fetch.is_url(urls[0]):
+        if fetch.is_remote(urls[0]):
             sizes = [fetch.file_info(url)["size"] or 0 for url in spread(urls, 4)]
         else:
             sizes = [
@@ -269,7 +269,7 @@ def _files_of(pattern: str, setting: str, is_one_of_many: bool) -> Iterator[File
     elif is_one_of_many and (shard := _SHARD.fullmatch(pattern)):
         # A request for each of many shards would be slow, so the store is not asked yet.
         yield File(pattern, shard[2], None, named=True, real=f"{_canonical(shard[1])}/{shard[2]}")
-    elif (path := fetch.local_path(pattern)) is not None:
+    elif (path := fetch.path_on_disk(pattern)) is not None:
         yield from _on_disk(os.path.abspath(path.expanduser()), setting)
     else:
         yield from _in_store(pattern)

@@ -176,7 +176,7 @@ class _Hub:
 
 def _files(urls: Sequence[str], base: str) -> list[File]:
     """Return a `File` for each URL, with the size that the library's listing has cached."""
-    sizes = {url: os.path.getsize(url) for url in urls if not fetch.is_url(url)}
+    sizes = {url: os.path.getsize(url) for url in urls if not fetch.is_remote(url)}
     for folder in {url.rpartition("/")[0] for url in urls if url not in sizes}:
         for entry in fetch.from_store(folder, lambda system, at: system.ls(at, detail=True)):
             sizes[f"{folder}/{entry['name'].rpartition('/')[2]}"] = entry["size"]

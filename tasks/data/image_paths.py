@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
-from .fetch import PIPE, is_url, open_file
+from .fetch import is_remote, open_file
 from .files import File
 from .records import (
     BadSample,
@@ -29,6 +29,7 @@ class ImageFinder:
 
     def __init__(self, file: File, folder: str | None) -> None:
         self._beside, _, self._name = file.url.partition("?")[0].rpartition("/")
+        self._is_elsewhere = "://" in self._beside  # also where a command fetches it
         self._is_given = folder is not None
         self._root = None if folder is None else os.path.expanduser(folder).rstrip("/")
 
@@ -47,16 +48,16 @@ class ImageFinder:
         if max(map(len, path.split("/"))) > 255 or len(path) > 4000:  # the file system's limits
             raise BadSample("no image", f"a string that is no path: {path[:20]}...")
         # A row of data must never make us fetch a URL or run a command.
-        if is_url(path) or path.startswith(PIPE) or "\0" in path:
+        if is_remote(path) or "\0" in path:
             raise BadSample("an address, no path", "download the images first, as with img2dataset")
         if not os.path.exists(f"{self._beside}/{path}"):  # as Windows writes it
             path = path.replace("\\", "/")
-        if not (self._is_given or is_url(self._beside)):
+        if not (self._is_given or self._is_elsewhere):
             for url in filter(os.path.exists, (os.path.join(self._beside, path), path)):
                 return read_file(url, "no such image")
         for root in [self._root] if self._root is not None else self._roots(path):
             with suppress(BadSample):
-                url = f"{root}/{path}" if is_url(root) else os.path.join(root, path)
+                url = f"{root}/{path}" if is_remote(root) else os.path.join(root, path)
                 image = read_file(url, "no such image")
                 self._root = root
                 return image
@@ -85,7 +86,7 @@ class ImageFinder:
 
     @cached_property
     def _subfolders(self) -> list[str]:
-        if is_url(self._beside):
+        if self._is_elsewhere:
             return []
         with os.scandir(self._beside or "/") as entries:
             return list(

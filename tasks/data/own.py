@@ -16,7 +16,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.records.data_account import Account
 
-from .fetch import PIPE, SETTING, fingerprint, local_path
+from .fetch import PIPE, SETTING, fingerprint, path_on_disk
 from .files import File, by_role, describe, list_files, with_sizes
 from .progress import ProgressLog
 from .records import Formats, Inspector, read_all
@@ -94,7 +94,7 @@ class OwnFiles:
         with_names = with_names or bool(self.validation)
         if with_names:
             files.sort(key=lambda file: file.name.split("/"))
-        paths = [None if file.url.startswith(PIPE) else local_path(file.url) for file in files]
+        paths = [None if file.url.startswith(PIPE) else path_on_disk(file.url) for file in files]
         stamps = [_stamp(path) for path in paths]
         memo = None
         if all(stamp is not None and stamp[0] < time.time() - SETTLED_S for stamp in stamps):

@@ -20,7 +20,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.files import taking_turns
 
 from .cache import BUILD_TIMEOUT_S, build_once
-from .fetch import SETTING, fetch, is_url
+from .fetch import SETTING, fetch, is_remote
 from .shards import MANIFEST, Manifest, parse_manifest, read_manifest
 
 log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ class ReadyShards:
         Raises:
             ValueError: the manifest cannot be had.
         """
-        if not is_url(self.path):
+        if not is_remote(self.path):
             return Path(self.path).absolute()
         return self._kept(self._manifest())
 
@@ -61,7 +61,7 @@ class ReadyShards:
         Raises:
             ValueError: they cannot be had, or the data is of another task or other settings.
         """
-        if is_url(self.path):
+        if is_remote(self.path):
             manifest = self._manifest()
             folder = build_once(self._kept(manifest), partial(_copy_files, self.path, manifest))
         else:
@@ -71,7 +71,7 @@ class ReadyShards:
 
     def fetching(self, read: Callable[[Path], Any], manifest: Manifest) -> Callable[[Path], Any]:
         """`read`, of a shard that is fetched first where it is not here yet."""
-        if not is_url(self.path):
+        if not is_remote(self.path):
             return read
         checksums = {one.file: one.sha256 for one in manifest.train + manifest.validation}
         return FetchFirst(self.path, checksums, read)

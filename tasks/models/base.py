@@ -15,6 +15,7 @@ from lightning.pytorch.strategies import FSDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
 
+from dd_lightning.algorithm.checks import check_number
 from dd_lightning.errors import SettingError
 from dd_lightning.records.utilization import write_mfu
 from dd_lightning.tasks.group_losses import SET_NAME
@@ -23,7 +24,7 @@ from dd_lightning.tasks.optimizer import OptimizerConfig, build_config, optimize
 from . import blocks
 from .attention import check_kernel, countable_kernel, use_kernel
 from .precision import autocast_experts
-from .settings import check_flag, check_number
+from .settings import check_flag
 from .speed import Speedometer, peak_flops
 
 Batch = Mapping[str, Tensor]

@@ -15,6 +15,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from dd_lightning.algorithm.checks import check_number
 from dd_lightning.errors import SettingError
 
 from . import hub
@@ -23,7 +24,7 @@ from .base import Batch, PretrainingModule, Sums
 from .chat import ConversationEncoder, chat_template_of
 from .head_loss import IGNORED, HeadLoss, Prediction
 from .lora import checked_lora, merged, with_adapters
-from .settings import check_flag, check_number, require_packages
+from .settings import check_flag, require_packages
 
 
 def document_positions(ids_BL: Tensor, end: int) -> Tensor:

@@ -13,12 +13,14 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from dd_lightning.algorithm.checks import check_number
 from dd_lightning.errors import SettingError
+from dd_lightning.settings.reading import did_you_mean
 
 from . import hub
 from .base import ONLY_A_BOUND, Batch, PretrainingModule, Sums
 from .blocks import parameters_on_meta
-from .settings import check_flag, check_number, did_you_mean, require_packages
+from .settings import check_flag, require_packages
 
 MEAN = (0.485, 0.456, 0.406)  # of ImageNet
 STD = (0.229, 0.224, 0.225)  # of ImageNet
@@ -79,7 +81,7 @@ class ClassifierModule(PretrainingModule):
         if model not in known_models:
             raise SettingError(
                 f"model is {model!r}; allowed: a classifier of torchvision, but not "
-                f"{' or '.join(AUXILIARY_HEADS)}.{did_you_mean(model, known_models)}"
+                f"{' or '.join(AUXILIARY_HEADS)}.{did_you_mean(model, known_models, most=3)}"
             )
         if not isinstance(pretrained, bool) and not Path(hub.located(pretrained)).is_file():
             raise SettingError(f"pretrained is {pretrained!r}; allowed: true, false, a file.")
@@ -88,9 +90,9 @@ class ClassifierModule(PretrainingModule):
         self._data = train, classes, "train", columns[0], columns[1]
         self._classes = classes if isinstance(classes, int) else None
         self._size = int(check_number("image_size", image_size, 1))
-        self._min_crop = 1.0 if min_crop == 1 else check_number("min_crop", min_crop, 0, 1)
+        self._min_crop = 1.0 if min_crop == 1 else check_number("min_crop", min_crop, 0, below=1)
         self._flip = check_flag("flip", flip)
-        self._smoothing = check_number("label_smoothing", label_smoothing, 0, 1)
+        self._smoothing = check_number("label_smoothing", label_smoothing, 0, below=1)
 
     def image_transform(self, train: bool) -> Callable[[Any], Tensor]:
         """Return torchvision's ImageNet preprocessing, from a PIL image to `pixel_values`."""

@@ -19,7 +19,9 @@ import xxhash
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from dd_lightning.algorithm.checks import check_number
 from dd_lightning.errors import SettingError
+from dd_lightning.settings.reading import did_you_mean
 from dd_lightning.tasks.data.records import BadSample
 
 from . import hub
@@ -32,8 +34,6 @@ from .settings import (
     applying,
     check_fields,
     check_flag,
-    check_number,
-    did_you_mean,
     require_packages,
 )
 from .towers import CONFIGS, LIBRARIES, TOWERS, Towers, copy_towers, freeze_unused_pooler
@@ -430,7 +430,7 @@ def _find(model: str) -> tuple[str, dict[str, Any]]:
     with hub.loading("model", model, allowed):
         config = open_clip.get_model_config(name)
     if config is None:
-        near = did_you_mean(model, open_clip.list_models())
+        near = did_you_mean(model, open_clip.list_models(), most=3)
         raise SettingError(f"model is {model!r}; allowed: {allowed}.{near}")
     return name, config
 

@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import OutageError, SettingError
+from dd_lightning.settings.reading import did_you_mean
 from dd_lightning.tasks.data.encoder import END_TOKENS
 from dd_lightning.tasks.data.fetch import retried
 from dd_lightning.tasks.data.refusals import is_busy, is_outage
-
-from .settings import did_you_mean
 
 BYTES = "bytes"  # the tokenizer that needs no download
 C4_TOKENIZER = "google-t5/t5-small"  # SentencePiece, 32,000 pieces learned from C4

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import SettingError
+from dd_lightning.settings.reading import did_you_mean
 
 from . import hub
-from .settings import did_you_mean
 from .towers import lock_text_encoder
 
 # open_clip reads a text tower's width by its `model_type`, and knows only a few. Under this one it
@@ -179,7 +179,7 @@ def _registered(name: str) -> dict[str, Any]:
     try:
         published = timm.get_pretrained_cfg(name, allow_unregistered=False)
     except RuntimeError:
-        near = did_you_mean(name, [*timm.list_models(), *timm.list_pretrained()])
+        near = did_you_mean(name, [*timm.list_models(), *timm.list_pretrained()], most=3)
         raise ValueError(f"timm has no such model.{near}".rstrip("?")) from None
     assert published is not None
     return dict(published.to_dict())

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from importlib.metadata import version
 from typing import Any
 
 from dd_lightning.errors import SettingError
+from dd_lightning.settings.reading import did_you_mean
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config
 from dd_lightning.tasks.vision.extra import require
 
@@ -47,14 +47,6 @@ def check_flag(name: str, value: object) -> bool:
     return value
 
 
-def check_number(name: str, value: object, low: float, high: float = float("inf")) -> float:
-    """Return `value`. Raises ValueError unless it is a number with `low <= value < high`."""
-    if isinstance(value, bool) or not isinstance(value, int | float) or not low <= value < high:
-        below = f" and < {high}" if high < float("inf") else ""
-        raise SettingError(f"{name} is {value!r}; allowed: a number >= {low}{below}.")
-    return value
-
-
 def check_fields(setting: str, fields: object, known: Collection[str]) -> None:
     """Raise ValueError unless `fields` is a mapping with known keys."""
     allowed = ", ".join(known)
@@ -74,9 +66,3 @@ def applying(setting: str, value: object, allowed: str) -> Iterator[None]:
     except (TypeError, ValueError, AssertionError, ZeroDivisionError) as error:
         reason = str(error).strip().partition("\n")[0].rstrip(".") or type(error).__name__
         raise SettingError(f"{setting} is {value}: {reason}. Allowed: {allowed}.") from error
-
-
-def did_you_mean(given: object, known: Collection[str]) -> str:
-    """Return a sentence with the known names nearest to a mistyped one; "" if none is near."""
-    near = difflib.get_close_matches(str(given), list(known))
-    return f" Did you mean {' or '.join(near)}?" if near else ""

@@ -8,10 +8,10 @@ from typing import Any
 
 from torch import nn
 
+from dd_lightning.algorithm.checks import check_number
 from dd_lightning.errors import SettingError
 
 from .blocks import blocks_of
-from .settings import check_number
 
 TOWERS = ("image", "text")
 CONFIGS = {"image": "vision_cfg", "text": "text_cfg"}

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from dd_lightning.algorithm.checks import check_number
 from dd_lightning.errors import SettingError
 from dd_lightning.records.quality import SWAPPED
 from dd_lightning.tasks.data.records import BadSample
@@ -28,7 +29,7 @@ from .chat import IMAGE_TOKEN, JOIN_PARTS, ConversationEncoder, chat_template_of
 from .head_loss import IGNORED, HeadLoss, Prediction
 from .lora import checked_lora, merged, with_adapters
 from .pixels import as_picture, resized_weights, with_image_size
-from .settings import check_fields, check_flag, check_number, require_packages
+from .settings import check_fields, check_flag, require_packages
 
 VISION_PRESETS: dict[str, dict[str, Any]] = {
     "tiny": {

@@ -250,7 +250,13 @@ def test_a_site_file_opens_with_all_its_fields(release):
     now = msgspec.to_builtins(file)
     del then["format"]
     then.pop("length", None)  # nothing read it
-    then["settings"]["algorithm"].pop("auto_version", None)  # a former setting
+    settings = then["settings"]
+    if settings["algorithm"].pop("auto_version", 1) == 1:  # what `auto` meant then has names now
+        for name, explicit in (("merge", "adaptive"), ("apply", "mix")):
+            if settings["algorithm"][name] == "auto":
+                settings["algorithm"][name] = explicit
+    assert settings["checkpoint"].pop("history") is None  # and so has what `null` meant
+    assert settings["network"].pop("learner_regions") is None
     assert within(then, now) and file.experiment.trainer["max_steps"] == STEPS
     del now["settings"]["algorithm"]["sync_every"]
     assert not within(then, now), "a lost field must be noticed"

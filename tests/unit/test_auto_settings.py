@@ -12,6 +12,7 @@ from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.layout import build_layout
 from dd_lightning.protocol.messages import Join, TensorInfo, Welcome
 from dd_lightning.protocol.syncer_core import SyncerCore
+from dd_lightning.stored.settings import migrate_settings
 from tests.scripted_core import ScriptedCore
 from tests.unit.test_launch_settings import resolved
 
@@ -73,6 +74,7 @@ def test_a_run_of_an_earlier_release_keeps_what_auto_meant(given):
     outer = {"lr": 0.7, "momentum": 0.448}
     before = SyncerConfig.load({"algorithm": AUTO | {"outer": outer}, "max_steps": 500}).to_dict()
     del before["format"]
+    before = migrate_settings(before)
     resumed = SyncerConfig.load({"algorithm": AUTO, **given}).as_before(before).algorithm
     assert (resumed.merge, resumed.apply, resumed.outer) == ("adaptive", "mix", outer)
 

@@ -27,6 +27,7 @@ from torch.nn.parameter import is_lazy
 from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.commands.export_state import NOT_STORED, UNKNOWN, TrainedState
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.experiment import Evaluate
 from dd_lightning.experiment.training.task import task_validation
 from dd_lightning.experiment.training.task_trainer import is_built_in
 from dd_lightning.experiment.training.validation import VALIDATION_LOSS, loss_name
@@ -35,6 +36,7 @@ from dd_lightning.protocol.messages import Extra
 from dd_lightning.records.quality import EXAMPLES
 from dd_lightning.records.tape import EVALUATIONS, TapeWriter, read_evaluations
 from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.stored.checkpoint import WholeCheckpoint
 from dd_lightning.syncer.best import kept_if_best
@@ -58,6 +60,7 @@ def main(config: Path) -> None:
     mask_output(values)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     evaluator, done = Evaluator(values, folder), newest_evaluated(folder)
+    every_s = read_struct(Evaluate, values["evaluate"], "evaluate.").every_s
     due, is_last = 0.0, False
     while not is_last:  # once more after the end: the run may have been over before we began
         is_last = _stdin_closes(POLL_S)
@@ -76,7 +79,7 @@ def main(config: Path) -> None:
             if all(map(Path.exists, found.files)):
                 raise
             continue  # removed for newer ones since it was listed
-        done, due = found.path, time.monotonic() + values["evaluate"]["every_s"]
+        done, due = found.path, time.monotonic() + every_s
     if list_checkpoints(folder / "syncer"):
         evaluator.evaluate(find_checkpoint(folder / "syncer"), initial=False, final=True)
 

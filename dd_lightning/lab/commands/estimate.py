@@ -30,6 +30,7 @@ from dd_lightning.experiment.settings.command_line import (
     with_open_keys,
 )
 from dd_lightning.experiment.settings.composing import compose, in_one_line
+from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.site_ranks import values_of
 from dd_lightning.experiment.settings.site_settings import sites_of, with_sites
@@ -131,7 +132,7 @@ class _Question:
         self._settings = settings = check_settings(values)
         experiment, self._sites = settings.experiment, sites_of(values)
         self._syncers = experiment.syncers if arguments.shards is None else arguments.shards
-        self._stands_for = experiment.simulate.parameters if values["mode"] == "simulate" else None
+        self._stands_for = experiment.simulate.parameters if experiment.is_simulated else None
         given = arguments.parameters or self._stands_for or settings.launcher.parameters
         self._trained = None if given else trained_tensors(settings.values)
         self.parameters = int(given or sum(math.prod(one.shape) for one in self._trained or ()))
@@ -172,7 +173,7 @@ class _Question:
     def run(self) -> Run:
         """Estimate the run as its settings describe it."""
         settings, flags = self._settings, self._flags
-        step_s = _step_s(settings.values) if flags.step_s is None else flags.step_s
+        step_s = _step_s(settings.experiment) if flags.step_s is None else flags.step_s
         config = self._config(settings.experiment.learners, None, flags.gpu_memory_gb)
         network = replace(self._network, learner_regions=regions_of(settings, self._network))
         machines = machines_of(settings, step_s, config.gpu_memory)
@@ -287,7 +288,7 @@ class _Question:
             layout=layout,
             learner_cores=cores if flags.learner_cores is None else flags.learner_cores,
             machines=machines,
-            encrypts=self._settings.values["mode"] != "simulate",
+            encrypts=not self._settings.experiment.is_simulated,
             has_half_weights=has_half_weights(self._settings),
         )
         return Run(found, config, machines, steps)
@@ -449,8 +450,8 @@ def _compose(overrides: list[str]) -> dict[str, Any]:
     return values
 
 
-def _step_s(values: dict[str, Any]) -> float:
+def _step_s(experiment: Experiment) -> float:
     """Of the configuration: the simulated step, or the time to which steps are padded."""
-    if values["mode"] == "simulate":
-        return float(values["simulate"]["step_s"])
-    return float(values["launcher"]["step_floor_s"]) or UNKNOWN_STEP_S
+    if experiment.is_simulated:
+        return experiment.simulate.step_s
+    return experiment.launcher.step_floor_s or UNKNOWN_STEP_S

@@ -55,7 +55,7 @@ def given_keys(overrides: Iterable[str]) -> list[str]:
 def left_out(keys: Iterable[str], settings: Settings, also_used: Iterable[str]) -> list[str]:
     """Return the settings that an estimate does not read, of the command line and of the files."""
     values = settings.values
-    of_mode = OF_SIMULATION if values["mode"] == "simulate" else ()
+    of_mode = OF_SIMULATION if settings.experiment.is_simulated else ()
     used = (*USED, *also_used, *of_mode)
     unused = [key for key in keys if key not in GROUPS and not is_below(key, used)]
     events = ["network.outages", *(f"simulate.{n}" for n in ("trace", "jitter", "joins", "leaves"))]
@@ -70,7 +70,7 @@ def left_out(keys: Iterable[str], settings: Settings, also_used: Iterable[str]) 
         *data,
         *(key for key in (*BATCH, "task") if is_below(key, used)),
     )
-    for name, overrides in (site_overrides | (values["learner"].get("overrides") or {})).items():
+    for name, overrides in (site_overrides | (settings.experiment.learner.overrides or {})).items():
         unused += [f"{key} of {name}" for key in flatten(overrides) if not is_below(key, of_sites)]
     return list(dict.fromkeys(unused))
 
@@ -94,7 +94,7 @@ def machines_of(settings: Settings, step_s: float, gpu_memory: float) -> list[Ma
     values = settings.values
     experiment = settings.experiment
     machines = []
-    speeds = (experiment.mode == "simulate" and experiment.simulate.speeds) or (1.0,)
+    speeds = (experiment.is_simulated and experiment.simulate.speeds) or (1.0,)
     sites = list(sites_of(values).values())
     for index in range(experiment.learners):
         own_values = learner_values(values, str(index))

@@ -5,8 +5,10 @@ These evaluations read the weights in memory and take no virtual time, so they c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
+
+from dd_lightning.experiment.settings.experiment import Experiment
 
 DEFAULT_POINTS = 10
 SMALL_MODEL = 10_000_000  # parameters; a larger model's evaluations would take too long unasked
@@ -20,12 +22,12 @@ class CurvePoints:
     """
 
     def __init__(
-        self, values: Mapping[str, Any], count_weights: Callable[[], int] | None = None
+        self, experiment: Experiment, count_weights: Callable[[], int] | None = None
     ) -> None:
-        self._points: int | None = values["evaluate"].get("points")
+        self._points = experiment.evaluate.points
         self._count_weights = count_weights
-        self._max_steps = values["trainer"]["max_steps"]
-        self._budget = values["budget"]["tokens"]
+        self._max_steps = experiment.trainer["max_steps"]
+        self._budget = experiment.syncer.budget_tokens
         self._made = 0
         self._tokens = 0.0
 

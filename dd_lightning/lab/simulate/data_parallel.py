@@ -83,7 +83,7 @@ class DataParallelRun:
         self._checkpoint_at_s = 0.0
         self._checkpoint_every_s = settings.experiment.learner_checkpoint_s()
         self._newest: tuple[dict[str, Tensor], str]  # values and name of the last one
-        self._points = CurvePoints(settings.values, self._count_weights if draw else None)
+        self._points = CurvePoints(settings.experiment, self._count_weights if draw else None)
         self._evaluated = ""  # name of a checkpoint
         self._evaluate_at_s = settings.experiment.evaluate.every_s
 
@@ -124,7 +124,7 @@ class DataParallelRun:
         experiment = settings.experiment
         count, seed = experiment.learners, experiment.seed
         assert experiment.baseline is not None  # which has chosen this class
-        self._tape = JobTape(writer, values)
+        self._tape = JobTape(writer, settings)
         times = StepTimes.of_settings(experiment.simulate)
         network = settings.network
         if settings.faults.needs_proxy and not network.needs_proxy:
@@ -137,7 +137,7 @@ class DataParallelRun:
             self._tape,
             0,  # known once the members have made their layers
             settings.syncer.timeouts.lease,
-            values["simulate"]["restart_s"],
+            experiment.simulate.restart_s,
         )
         self._evaluator = VirtualEvaluator(values, self._folder)
         self._members = [
@@ -186,7 +186,7 @@ class DataParallelRun:
         ended_s = self._step.ended_s
         self._work = work
         self.on_train_batch_end(*self._members[0].hook_arguments)
-        budget = self._values["budget"]["tokens"]
+        budget = self._settings.syncer.budget_tokens
         is_spent = budget is not None and self._tape.tokens >= budget
         return ended_s >= self._checkpoint_at_s, is_spent or self._interrupt.requested
 
@@ -230,7 +230,7 @@ class DataParallelRun:
 
     def save(self, checkpoint: dict[str, Any]) -> Path:
         """Write a checkpoint, which takes no time."""
-        course, settings = self._course, self._values["checkpoint"]
+        course = self._course
         if not self._checkpoints:
             course.num_elements = self._tape.layout(self._parameters())
             self.on_fit_start(self._module.trainer, self._module)
@@ -244,7 +244,7 @@ class DataParallelRun:
         if file in self._checkpoints:
             return file
         self._checkpoints.append(file)
-        while len(self._checkpoints) > settings["keep"]:
+        while len(self._checkpoints) > self._settings.syncer.checkpoint_keep:
             self._checkpoints.pop(0).unlink()
         self._tape.checkpoint(course.now, course.step, file.name)
         if course.step == 0:

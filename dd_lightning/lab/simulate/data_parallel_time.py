@@ -43,6 +43,7 @@ from dd_lightning.experiment.settings.faults import (
     proxy_command,
 )
 from dd_lightning.experiment.settings.network import WanProfile
+from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.lab.network.link import Direction, LinkModel, LinkPath, PathFaults
 from dd_lightning.records.tape import TapeWriter
 from dd_lightning.stored.event_log import SCHEMA
@@ -355,19 +356,20 @@ class JobTape:
     still are not. A new group of members (after a failure) is a new incarnation of each.
     """
 
-    def __init__(self, writer: TapeWriter, values: Mapping[str, Any]) -> None:
+    def __init__(self, writer: TapeWriter, settings: Settings) -> None:
+        experiment = settings.experiment
         self._writer = writer
-        self._micro_batches = values["trainer"]["accumulate_grad_batches"]  # per step and member
-        self._members = [MemberCounts() for _ in range(values["learners"])]
+        self._micro_batches = experiment.trainer["accumulate_grad_batches"]  # per step and member
+        self._members = [MemberCounts() for _ in range(experiment.learners)]
         self._unsafe: list[Mapping[int, int]] = []  # tokens of the steps since the last checkpoint
         self._stats_s = 0.0
-        self._stands_for = values.get("simulate", {}).get("parameters")
+        self._stands_for = experiment.simulate.parameters
         writer.write(
             "run",
             0.0,
             schema=SCHEMA,
-            config=without_paths(values),
-            seed=values["seed"],
+            config=without_paths(settings.values),
+            seed=experiment.seed,
             versions=package_versions(),
         )
 

@@ -93,7 +93,9 @@ class VirtualPlace(Place):
         schedule = settings.experiment.joins_and_leaves()
         self._first, self._moves = schedule.first, list(schedule.moves)  # those still to come
         self._evaluator = VirtualEvaluator(settings.values, folder)
-        self._points = CurvePoints(settings.values, self._evaluator.count_weights if draw else None)
+        self._points = CurvePoints(
+            settings.experiment, self._evaluator.count_weights if draw else None
+        )
         self._evaluated: Path | None = None
         controlled = settings.learner_ids if settings.faults.needs_proxy else ()
         given = self._given = settings.experiment.simulate

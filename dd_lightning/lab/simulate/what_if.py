@@ -95,12 +95,12 @@ def what_if_settings(settings: Settings, sets: Iterable[tuple[str, Any]]) -> Set
         else:
             algorithm[key.removeprefix("algorithm.")] = value
     other = check_settings(values)
-    quorum, learners = other.values["algorithm"]["quorum"], other.syncer.num_data_slots
+    quorum, learners = other.syncer.algorithm.quorum, other.syncer.num_data_slots
     if quorum != "all" and quorum > learners:
         raise SettingError(
             f"{QUORUM} is {quorum}; allowed: 1 to {learners}, as many learners as the run may have."
         )
-    if other.values["algorithm"] == settings.values["algorithm"]:
+    if other.syncer.algorithm == settings.syncer.algorithm:
         asked = ", ".join(f"{key}={value}" for key, value in sets)
         warnings.warn(f"{asked} has no effect: the run had it too.", stacklevel=2)
     return other

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from dd_lightning.records.data_account import Account
 from dd_lightning.settings.encodings import UTF8
-from dd_lightning.tasks.data.fetch import is_url
+from dd_lightning.tasks.data.fetch import is_remote
 from dd_lightning.tasks.data.files import (
     IMAGE_SUFFIXES,
     File,
@@ -97,7 +97,7 @@ def _is_metadata(file: File, field: str) -> bool:
     """Return whether the file is JSON with settings or statistics, which often lies beside data."""
     if file.named or not file.has_suffix(".json"):
         return False
-    if not (is_url(file.url) or os.path.isfile(file.url)):
+    if not (is_remote(file.url) or os.path.isfile(file.url)):
         return True
     with opened(file) as stream:
         head = next(unpacked(file, stream, UTF8), b"")

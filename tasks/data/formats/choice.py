@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 
 from dd_lightning.errors import SettingError
 from dd_lightning.records.data_account import Account
-from dd_lightning.tasks.data.fetch import is_url
+from dd_lightning.tasks.data.fetch import is_remote
 from dd_lightning.tasks.data.files import (
     IMAGE_SUFFIXES,
     File,
@@ -163,7 +163,7 @@ def _inspect(
         families[folder, _NUMBER.sub("", name)].append(file)
     if len(families) == 1 and not has_rival:  # reading will say what is wrong
         return files, False
-    most = INSPECTED["remote" if is_url(files[0].url) else "local"]
+    most = INSPECTED["remote" if is_remote(files[0].url) else "local"]
     unfit = set()
     has_paths = False
     for family in spread(list(families.values()), most):

@@ -87,7 +87,8 @@ def test_every_accepted_setting_has_a_case():
     cases += [*FROZEN, *STEERABLE, *OTHER_SYNCERS]
     changeable = [key for key in keys_with(May.RESUME) if syncer_key(key) is None]
     others = [key for key in changeable if not any(is_among(one, [key]) for one in cases)]
-    assert others == ["launcher.recovery_key"]  # which test_takeover.py uses
+    # test_takeover.py uses the first, and the evaluator reads the others from config.yaml.
+    assert [key for key in others if not key.startswith("evaluate.")] == ["launcher.recovery_key"]
     refused = {*OF_A_PLAN, "ssh"}
     assert {*Site.__struct_fields__} - refused <= {*of_a_site, *OVERRIDABLE}
 

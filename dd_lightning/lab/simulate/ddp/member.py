@@ -90,17 +90,18 @@ class MemberProcess(pl.Callback):
     def fit(self, group: ThreadGroup) -> None:
         """Train from the job's newest checkpoint, or from the start."""
         values = self._settings.values
+        experiment = self._settings.experiment
         self._ranks = group.ranks
         self._work: Work | None = None
         self._is_first_step = True
         self._is_seeded_apart = False
-        pl.seed_everything(values["seed"], workers=True)
+        pl.seed_everything(experiment.seed, workers=True)
         self.module = build_module(values)
         self._count_tokens = TokenCounter(self.module, None)
         slots = self._settings.syncer.num_data_slots
         data = build_data(values, self._rank, slots)
-        is_divided = values["learner"].get("data") == "shard" and not takes_slots(values)
-        shard = DataSlot(self._rank, slots, values["seed"]) if is_divided else None
+        is_divided = experiment.learner.data == "shard" and not takes_slots(values)
+        shard = DataSlot(self._rank, slots, experiment.seed) if is_divided else None
         strategy = MemberStrategy(group, self._job.present, self._has_own_data, shard)
         options: dict[str, Any] = {"strategy": strategy, "devices": 1, "num_nodes": group.size()}
         if self._has_own_data:
@@ -143,7 +144,7 @@ class MemberProcess(pl.Callback):
         """Give the members different random numbers, like learners. Member 0 has a plain run's."""
         self._is_seeded_apart = True
         if self._rank > 0:
-            pl.seed_everything(self._settings.values["seed"] + self._rank, workers=True)
+            pl.seed_everything(self._settings.experiment.seed + self._rank, workers=True)
 
     def on_fit_start(self, *_: Any, **__: Any) -> None:
         if self._has_own_data and self._draws_apart:
