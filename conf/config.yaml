@@ -26,4 +26,4 @@ hydra:
   sweep: {dir: "multirun/${now:%Y-%m-%d}/${now:%H-%M-%S}", subdir: "${job_folder:${hydra.job.num}}"}
   callbacks:
     private: {_target_: dd_lightning.experiment.settings.hydra_files.PrivateFolder}
-    go_on: {_target_: dd_lightning.launch.sweep.SaysHowToGoOn}
+    go_on: {_target_: dd_lightning.launch.sweep.whole.SaysHowToGoOn}

@@ -11,6 +11,7 @@ from torch import Tensor
 from dd_lightning.algorithm.codecs import NoCodec, dtype_name
 from dd_lightning.protocol.actions import Merge
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.header_bytes import checksum
 from dd_lightning.protocol.layout import Layout, build_layout
 from dd_lightning.protocol.messages import (
     Contribution,
@@ -19,7 +20,6 @@ from dd_lightning.protocol.messages import (
     TensorInfo,
     TensorPart,
     Version,
-    checksum,
 )
 from dd_lightning.syncer.module import Merger, SyncerModule, Theta
 

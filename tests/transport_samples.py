@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from dd_lightning.protocol.header_bytes import checksum
 from dd_lightning.protocol.messages import (
     Applied,
     Attach,
@@ -61,7 +62,6 @@ from dd_lightning.protocol.messages import (
     UnsavedBuffers,
     Verdict,
     Welcome,
-    checksum,
 )
 from dd_lightning.transport.addresses import free_pair
 from dd_lightning.transport.learner_channel import LearnerChannel

@@ -34,10 +34,11 @@ from dd_lightning.launch.commands.launch import (
 )
 from dd_lightning.launch.jobs.starter import close_fork_server
 from dd_lightning.launch.resuming.own_code import MAIN, reread_code, targets_in
-from dd_lightning.launch.sweep import CURVE_POINTS, holds_run, read_status
+from dd_lightning.launch.sweep.jobs import CURVE_POINTS
 from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.nested import flatten
+from dd_lightning.syncer.opening import open_run
 
 __all__ = ["Results", "RunFailed", "compose", "launch", "load_results", "simulate"]
 
@@ -89,7 +90,7 @@ def launch(config: DictConfig | Mapping[str, Any], folder: str | os.PathLike[str
     overrides = _still_true(list(full_config.hydra.overrides.task), values)
     _check(full_config, values, overrides)
     with writing_privately(path):
-        if not holds_run(path):
+        if not open_run(path).is_launched:
             check_hydra_records(path)
             (path / ".hydra").mkdir(exist_ok=True)
             for name, record in (("config.yaml", values), ("overrides.yaml", overrides)):
@@ -134,7 +135,7 @@ def simulate(
         try:
             launch(config, folder)
         except RunFailed:
-            if not allow_problems or read_status(path) != "finished":
+            if not allow_problems or open_run(path).status != "finished":
                 raise
         return dict(json.loads((path / SUMMARY).read_text()))
 

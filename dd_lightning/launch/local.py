@@ -25,7 +25,7 @@ from dd_lightning.host.waiting import wait_until
 from dd_lightning.lab.chaos.injector import RunChaos, SmallDisk
 from dd_lightning.lab.report.page import report_run
 from dd_lightning.launch.jobs.starter import ProcessStarter
-from dd_lightning.launch.sweep import put_aside
+from dd_lightning.launch.resuming.resume import put_aside
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.supervision.ending import (
     AT_SECOND_CTRL_C,

@@ -60,7 +60,8 @@ from dd_lightning.learner.transfers import (
     copy_into,
     in_pieces,
 )
-from dd_lightning.protocol.messages import TensorInfo, checksum
+from dd_lightning.protocol.header_bytes import checksum
+from dd_lightning.protocol.messages import TensorInfo
 from dd_lightning.protocol.model.fates import Why
 from dd_lightning.transport.extra import as_real
 

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from dd_lightning.protocol.actions import RelayState
 from dd_lightning.protocol.bandwidth.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.config import AUTO
+from dd_lightning.protocol.header_bytes import checksum
 from dd_lightning.protocol.layout import SMALL_MODEL
 from dd_lightning.protocol.learner_link import LearnerLink, LinkPlugin
 from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Member, median_step
@@ -43,7 +44,6 @@ from dd_lightning.protocol.messages import (
     StatePayload,
     StateReceived,
     Welcome,
-    checksum,
 )
 from dd_lightning.protocol.run_state import SyncerPlugin
 

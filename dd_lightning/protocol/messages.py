@@ -15,12 +15,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 import msgspec
 
 from dd_lightning.protocol import header_bytes
-from dd_lightning.protocol.header_bytes import MOST_INFLATED_BYTES as MOST_INFLATED_BYTES
-from dd_lightning.protocol.header_bytes import Corrupt as Corrupt
-from dd_lightning.protocol.header_bytes import checksum as checksum
-from dd_lightning.protocol.header_bytes import is_compressed as is_compressed
-from dd_lightning.protocol.header_bytes import seal as seal
-from dd_lightning.protocol.header_bytes import unseal as unseal
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from dd_lightning.protocol import messages
+from dd_lightning.protocol.header_bytes import MOST_INFLATED_BYTES
 from dd_lightning.protocol.messages import Message, Payload
 
 FAILED = (
@@ -205,7 +205,7 @@ def check_outgoing(message: Message, header: bytes, payload: Buffer | None) -> N
     if len(header) > MAX_HEADER_BYTES:
         raise ValueError(
             f"The header of {name} has {len(header)} bytes, at most "
-            f"{messages.MOST_INFLATED_BYTES}, and {MAX_HEADER_BYTES} once compressed. A model with "
+            f"{MOST_INFLATED_BYTES}, and {MAX_HEADER_BYTES} once compressed. A model with "
             "so many tensors needs shorter names, or fewer tensors: stack its experts."
         )
 

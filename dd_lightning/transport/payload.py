@@ -46,6 +46,7 @@ from dd_lightning.algorithm.sums import (
 )
 from dd_lightning.algorithm.top_k import TopKCodec
 from dd_lightning.protocol.bandwidth.link_plan import is_adaptive
+from dd_lightning.protocol.header_bytes import checksum
 from dd_lightning.protocol.learner_core import is_rounded
 from dd_lightning.protocol.messages import (
     Contribution,
@@ -53,7 +54,6 @@ from dd_lightning.protocol.messages import (
     Payload,
     TensorInfo,
     TensorPart,
-    checksum,
 )
 from dd_lightning.protocol.safeguards.guard import NON_FINITE
 from dd_lightning.transport.extra import check_extra

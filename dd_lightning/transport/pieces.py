@@ -22,7 +22,7 @@ from dataclasses import replace
 import numpy as np
 import zmq
 
-from dd_lightning.protocol import messages
+from dd_lightning.protocol import header_bytes
 from dd_lightning.protocol.messages import Message
 from dd_lightning.transport.frames import (
     CONTROL,
@@ -129,7 +129,7 @@ class Sender:
             if len(trackers) >= AHEAD or len(trackers) * SLOWER * others > len(self._left):
                 continue
             offset = self._left[0]
-            head = messages.seal(_HEAD.pack(self._number, self._data.nbytes, offset))
+            head = header_bytes.seal(_HEAD.pack(self._number, self._data.nbytes, offset))
             frame, tracker = tracked(self._data[offset : offset + PIECE_BYTES])
             if self._send(connection, [head, frame]):
                 self._left.popleft()
@@ -141,14 +141,14 @@ class Sender:
 
     def taken(self, word: Buffer) -> None:
         """The other end says how many pieces it has taken."""
-        body = messages.unseal(word)
+        body = header_bytes.unseal(word)
         if len(body) != _TAKEN.size:
             raise WrongPieces(f"a number of pieces of {len(body)} bytes")
         self._taken = _TAKEN.unpack(body)[1]
 
     def leave_out(self, answer: Buffer) -> None:
         """The other end has some pieces already; `answer`: as made by `Payloads.receive`."""
-        body = messages.unseal(answer)
+        body = header_bytes.unseal(answer)
         if len(body) <= _NUMBER.size:
             raise WrongPieces(f"a list of pieces of {len(body)} bytes")
         if self._left and _NUMBER.unpack_from(body) == (self._number,):
@@ -311,12 +311,12 @@ class Payloads:
         if kept is not None:
             kept.take_over(arriving)  # the few pieces that have overtaken their message
             arriving = self._arriving[self._announced] = kept
-            present = messages.seal(_NUMBER.pack(self._announced) + arriving.present)
+            present = header_bytes.seal(_NUMBER.pack(self._announced) + arriving.present)
             self._send(PIECES[0], [present])  # if it is lost, all pieces come
         self._queue.append((here, arriving))
 
     def _take_piece(self, head: Buffer, data: Buffer, num_bytes: int) -> None:
-        opened = messages.unseal(head)
+        opened = header_bytes.unseal(head)
         if len(opened) != _HEAD.size:
             raise WrongPieces(f"a piece's head of {len(opened)} bytes")
         number, total, offset = _HEAD.unpack(opened)
@@ -332,7 +332,7 @@ class Payloads:
     def _say_taken(self) -> None:
         if self._pieces < self._pieces_said + SAID_EVERY:
             return
-        if self._send(DATA, [messages.seal(_TAKEN.pack(_TAKEN_MARK, self._pieces))]):
+        if self._send(DATA, [header_bytes.seal(_TAKEN.pack(_TAKEN_MARK, self._pieces))]):
             self._pieces_said = self._pieces
 
     def _take_whole(self) -> list[Arrival]:

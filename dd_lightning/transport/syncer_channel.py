@@ -18,8 +18,9 @@ from dataclasses import dataclass, field
 
 import zmq
 
-from dd_lightning.protocol import messages
-from dd_lightning.protocol.messages import Corrupt, Message
+from dd_lightning.protocol import header_bytes, messages
+from dd_lightning.protocol.header_bytes import Corrupt
+from dd_lightning.protocol.messages import Message
 from dd_lightning.transport import frames
 from dd_lightning.transport.addresses import (
     Address,
@@ -379,7 +380,7 @@ class SyncerChannel:
             if parts is None:
                 break
             events += self._received(parts)
-            if messages.is_compressed(parts[1].buffer):
+            if header_bytes.is_compressed(parts[1].buffer):
                 break  # it may take far more memory than `find_costly` has counted: one at a time
             if time.monotonic() > until_s:
                 break

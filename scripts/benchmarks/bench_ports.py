@@ -18,7 +18,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from dd_lightning.protocol.messages import Progress, StateChunk, StatePayload, checksum
+from dd_lightning.protocol.header_bytes import checksum
+from dd_lightning.protocol.messages import Progress, StateChunk, StatePayload
 from dd_lightning.transport.addresses import parse_address
 from dd_lightning.transport.frames import Arrival
 from dd_lightning.transport.keys import load_dial_keys, load_syncer_keys, new_keys

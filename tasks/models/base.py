@@ -16,6 +16,7 @@ from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
 
 from dd_lightning.algorithm.checks import check_number
+from dd_lightning.algorithm.structure import hidden_matrices
 from dd_lightning.errors import SettingError
 from dd_lightning.records.utilization import write_mfu
 from dd_lightning.tasks.group_losses import SET_NAME
@@ -179,7 +180,7 @@ class PretrainingModule(pl.LightningModule):
             fused = {"fused": True} if "fused" in group and weight.is_cuda else {}
             return fused | self.group_options(names.get(id(weight), ""), group)
 
-        matrices = blocks.hidden_matrices(self.model)
+        matrices = hidden_matrices(self.model)
         return optimizer_of(self, self.optimizer_config, matrices, options)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:

@@ -18,8 +18,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.utils.checkpoint import checkpoint
 
-from dd_lightning.algorithm.structure import blocks_of as blocks_of
-from dd_lightning.algorithm.structure import hidden_matrices as hidden_matrices
+from dd_lightning.algorithm.structure import blocks_of
 
 from .precision import gathering_policy
 

@@ -9,9 +9,8 @@ from typing import Any
 from torch import nn
 
 from dd_lightning.algorithm.checks import check_number
+from dd_lightning.algorithm.structure import blocks_of
 from dd_lightning.errors import SettingError
-
-from .blocks import blocks_of
 
 TOWERS = ("image", "text")
 CONFIGS = {"image": "vision_cfg", "text": "text_cfg"}

@@ -89,7 +89,7 @@ class StreamDataModule(pl.LightningDataModule):
         shuffle_buffer: documents or images that are shuffled together.
         max_skipped: share of bad samples, and of damaged files, above which reading fails.
         shuffle_bytes: the most memory that `shuffle_buffer` takes in a reader.
-        order: "mixed", or "sequential": the files, order and held-out part of 0.2.0.
+        order: "mixed", or "sequential": one file after another, chosen by their suffixes.
         pin_memory: whether batches use pinned memory. None pins them when training on a GPU.
         encoding: the encoding of text files that have no byte order mark.
     """
@@ -371,7 +371,7 @@ class StreamDataModule(pl.LightningDataModule):
         """Restore the data position, unless it was saved for other files or another data slot."""
         self._position.load_state_dict(state_dict, self._plan())
         readers = self._position.stored["readers"]
-        files = state_dict.get("stream", {}).get("files", [])
+        files = self._position.stored["stream"].get("files", [])
         if readers.get("format") == FORMATS[SEQUENTIAL] and self.order == MIXED:
             self._keep_sequential(files)
         if _are_of(files, self.sources):

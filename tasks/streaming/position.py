@@ -11,10 +11,10 @@ import torch.distributed as dist
 
 from dd_lightning.protocol.accounts import in_batches
 from dd_lightning.records.data_account import Account
+from dd_lightning.stored.data_position import migrate_position
 from dd_lightning.tasks.data.stream import StreamPlan
 
 from .batches import Receipt
-from .stream import SHUFFLE_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -74,11 +74,9 @@ class DataPosition:
 
     def load_state_dict(self, state_dict: Mapping[str, Any], plan: StreamPlan) -> None:
         """Keep a checkpoint's position for `adopt`, with this rank's number of workers."""
-        readers = {"shuffle_bytes": SHUFFLE_BYTES, **state_dict.get("readers", {})}
-        workers = state_dict.get("workers", ())
-        if len(workers) == plan.num_ranks:
-            readers["num_workers"] = workers[plan.rank]
-        self.stored = {**state_dict, "readers": readers}
+        self.stored = migrate_position(state_dict)
+        if len(workers := self.stored["workers"]) == plan.num_ranks:
+            self.stored["readers"]["num_workers"] = workers[plan.rank]
 
     def adopt(self, reading: Reading) -> None:
         """Take over the `stored` position, now that the syncer has said which slot is ours."""
@@ -86,17 +84,17 @@ class DataPosition:
         self.stored = {}
         self.states = {}
         self.batches = self._floor
-        different = _differences(stored.get("stream", {}), reading.stream)
+        different = _differences(stored["stream"], reading.stream)
         if different:
             log.warning(
                 "data: the checkpoint's position (%d batches) is not used: it belongs to another "
                 "stream (%s); this one starts at %d batches",
-                stored.get("batches", 0),
+                stored["batches"],
                 different,
                 self._floor,
             )
             return
-        samples = stored["batches"] * stored.get("batch_size", reading.batch_size)
+        samples = stored["batches"] * (stored["batch_size"] or reading.batch_size)
         batches = in_batches(samples, reading.batch_size)
         self.batches = max(self._floor, batches)
         different = _differences(stored["readers"], reading.readers)

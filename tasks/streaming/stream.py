@@ -5,7 +5,7 @@ side, in lanes that all end together; where files are few, each has several lane
 then shuffled in windows. The order depends on the files, the part and the settings alone. To go on
 at a position, its window is read again, and each lane's chunk up to there.
 
-With one lane this is the sequential order of 0.2.0.
+With one lane this is the sequential order.
 """
 
 from __future__ import annotations

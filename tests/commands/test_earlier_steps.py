@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.launch.sweep import read_run
+from dd_lightning.launch.resuming.resume import read_run
 from tests.simulated_runs import simulate
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

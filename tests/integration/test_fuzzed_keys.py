@@ -14,7 +14,8 @@ import pytest
 import zmq
 
 from dd_lightning.commands.status import Asker
-from dd_lightning.protocol.messages import encode, seal
+from dd_lightning.protocol.header_bytes import seal
+from dd_lightning.protocol.messages import encode
 from dd_lightning.transport.frames import FAILED, Monitor, identity_of
 from dd_lightning.transport.keys import (
     LEARNER,

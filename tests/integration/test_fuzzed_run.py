@@ -17,7 +17,8 @@ import psutil
 import pytest
 
 from dd_lightning.commands.status import Asker
-from dd_lightning.protocol.messages import Join, encode, seal
+from dd_lightning.protocol.header_bytes import seal
+from dd_lightning.protocol.messages import Join, encode
 from dd_lightning.records import read_tape
 from dd_lightning.transport.addresses import parse_address
 from dd_lightning.transport.frames import MAX_HEADER_BYTES, identity_of

@@ -16,7 +16,8 @@ from typing import Any
 import pytest
 
 from dd_lightning.commands import checkpoint, status, stop
-from dd_lightning.protocol.messages import Query, encode, seal
+from dd_lightning.protocol.header_bytes import seal
+from dd_lightning.protocol.messages import Query, encode
 from dd_lightning.transport.frames import CONTROL
 from dd_lightning.transport.learner_channel import Declined, LearnerChannel, OperatorChannel
 from dd_lightning.transport.rendezvous import lookup

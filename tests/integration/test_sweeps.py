@@ -23,7 +23,7 @@ from hydra.core.global_hydra import GlobalHydra
 
 from dd_lightning.cli import main as cli
 from dd_lightning.launch.commands import launch as app
-from dd_lightning.launch.sweep import leftovers
+from dd_lightning.launch.sweep.jobs import leftovers
 from tests.simulated_runs import QUICK
 from tests.sweeps import finished, stamps, summaries
 
@@ -57,17 +57,17 @@ import os, sys, time
 from pathlib import Path
 from joblib import Parallel, delayed
 from dd_lightning.host.interrupt import Interrupt
-from dd_lightning.launch import sweep
+from dd_lightning.launch.sweep import whole
 
 def job(folder, number):
-    with sweep.ends_with_sweep(), Interrupt() as interrupt:
+    with whole.ends_with_sweep(), Interrupt() as interrupt:
         Path(folder, f"{number}.begun").write_text(str(os.getpid()))
         while not interrupt.requested:
             time.sleep(0.02)
         Path(folder, f"{number}.interrupted").touch()
         raise KeyboardInterrupt
 
-os.environ[sweep.PID] = str(os.getpid())
+os.environ[whole.PID] = str(os.getpid())
 Parallel(n_jobs=2)(delayed(job)(sys.argv[1], number) for number in range(4))
 """
 

@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from dd_lightning.protocol.messages import seal
+from dd_lightning.protocol.header_bytes import seal
 from dd_lightning.transport import syncer_channel as strangers
 from dd_lightning.transport.frames import Arrival, Disconnected, Malformed, identity_of
 from dd_lightning.transport.syncer_channel import MOST_ODD, MOST_UNREAD_BYTES

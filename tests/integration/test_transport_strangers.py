@@ -9,7 +9,8 @@ import zlib
 import pytest
 import zmq
 
-from dd_lightning.protocol.messages import Join, TensorInfo, encode, seal
+from dd_lightning.protocol.header_bytes import seal
+from dd_lightning.protocol.messages import Join, TensorInfo, encode
 from dd_lightning.transport.frames import (
     MAX_HEADER_BYTES,
     Arrival,

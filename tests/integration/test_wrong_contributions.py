@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from dd_lightning.learner.values import ModelValues
+from dd_lightning.protocol.header_bytes import checksum
 from dd_lightning.protocol.messages import (
     ContributionHeader,
     Goodbye,
@@ -20,7 +21,6 @@ from dd_lightning.protocol.messages import (
     Rejoin,
     Verdict,
     Welcome,
-    checksum,
 )
 from dd_lightning.records import read_tape
 from dd_lightning.transport.learner_channel import LearnerChannel

@@ -20,12 +20,14 @@ from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.task import check_task
 from dd_lightning.lab.simulate.data_parallel import DataParallelRun
 from dd_lightning.lab.simulate.run import SimulatedRun
-from dd_lightning.launch import sweep
 from dd_lightning.launch.commands import launch as app
-from dd_lightning.launch.sweep import SaysHowToGoOn
+from dd_lightning.launch.sweep.folders import take, take_untrained
+from dd_lightning.launch.sweep.jobs import empty_folder
+from dd_lightning.launch.sweep.whole import SaysHowToGoOn
 from dd_lightning.records.loggers import archive_aim_run, check_loggers, close_logs, follow_tape
 from dd_lightning.records.points import RunInfo
 from dd_lightning.records.tape import read_evaluations
+from dd_lightning.syncer.opening import open_run
 from tests.simulated_runs import TINY, Silent, settings_of
 from tests.unit.test_launch_sweep import launch, runs  # noqa: F401 (fixtures)
 
@@ -64,9 +66,9 @@ def test_a_mended_sweep_starts_in_its_own_folders(subdir, launch, runs, tmp_path
 
 
 def test_a_folder_whose_job_waits_on_a_cluster_is_not_taken(tmp_path):
-    assert sweep.take(tmp_path, "queued", [])
+    assert take(tmp_path, "queued", [])
     (tmp_path / "config.yaml").write_text("launcher: {name: slurm}")
-    assert not sweep.take_untrained(tmp_path, "another", [])
+    assert not take_untrained(tmp_path, "another", [])
 
 
 def test_the_hubs_requests_stay_out_of_the_terminal(launch, caplog):  # noqa: F811
@@ -106,7 +108,7 @@ def test_ctrl_c_during_the_report_ends_the_sweep_and_points_change_nothing(
     outcome = play(dense, "evaluate.points=3")
     with pytest.raises(KeyboardInterrupt):
         app._conclude(outcome, dense, {})
-    assert sweep.read_status(dense) == "finished"
+    assert open_run(dense).status == "finished"
     assert (dense / "summary.json").read_text() == (plain / "summary.json").read_text()
     points = [one for one in read_evaluations(dense) if "run_step" in one]
     assert [one["run_step"] // 4 for one in points] == [1, 2]
@@ -128,7 +130,7 @@ def test_what_several_releases_left_of_a_job_is_kept(tmp_path):
     for name in ("job-0.2.5.sha256", "tape.jsonl"):
         (tmp_path / name).touch()
     for _ in range(2):
-        sweep.empty_folder(tmp_path)
+        empty_folder(tmp_path)
     assert (tmp_path / "0.2.5" / "unfinished-tape.jsonl").exists() and (tmp_path / "0.2.0").exists()
 
 

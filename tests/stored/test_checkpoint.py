@@ -25,6 +25,16 @@ def test_no_key_is_left_for_a_reader_to_guess(archive, tmp_path):
     assert now["core"].keys() - then["core"].keys() <= {"package_version"}
 
 
+def test_a_scripts_arguments_are_not_compared_with_those_that_other_rules_have_masked(tmp_path):
+    known = {"script": {"task.arguments": "83115411"}, "task": {"trainer.max_steps": "1a2b3c4d"}}
+    contents = checkpoint_of(learner_settings=known)
+    for number, kept in ((9, ["task"]), (10, ["script", "task"])):
+        contents[STATE_KEY]["format"] = number
+        torch.save(contents, tmp_path / f"{number}.ckpt")
+        core = load_checkpoint(tmp_path / f"{number}.ckpt")[STATE_KEY]["core"]
+        assert list(core["learner_settings"]) == kept
+
+
 def test_a_run_from_before_sizes_were_saved_takes_them_from_its_event_log(tmp_path):
     row = {"event": "learner_stats", "t_s": 20.0, "learner": "large", "generation": 0, "step": 40}
     row |= {"odometer": 4000, "seconds_stepping": 20.0, "step_seconds_p50": 0.5}

@@ -15,7 +15,7 @@ OLD = re.compile(
     r"|before version \d|absent in older",
     re.IGNORECASE,
 )
-ALLOWED = {"dd_lightning/version.py"}
+ALLOWED = {"dd_lightning/version.py", "tasks/vision/openmoji.py"}  # the second pins a package
 
 
 def mentions(text):

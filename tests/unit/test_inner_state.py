@@ -15,13 +15,8 @@ from dd_lightning.learner.inner_state import GroupInnerState, InnerExchange, Inn
 from dd_lightning.learner.transfers import StateCopies
 from dd_lightning.protocol import donations as transfer
 from dd_lightning.protocol.donations import Assembly, Entry, StateSource, TransferError
-from dd_lightning.protocol.messages import (
-    DonateState,
-    StateChunk,
-    StatePart,
-    StatePayload,
-    checksum,
-)
+from dd_lightning.protocol.header_bytes import checksum
+from dd_lightning.protocol.messages import DonateState, StateChunk, StatePart, StatePayload
 
 pytestmark = pytest.mark.unit
 OPTIMIZERS = {

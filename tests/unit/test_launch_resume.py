@@ -12,7 +12,7 @@ from dd_lightning.experiment.settings.command_line import with_open_keys
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.evaluator import newest_evaluated
 from dd_lightning.launch.resuming.extension import changes_in, store_changes, without_effect
-from dd_lightning.launch.sweep import put_aside, read_run
+from dd_lightning.launch.resuming.resume import put_aside, read_run
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

@@ -14,9 +14,9 @@ from dd_lightning.experiment.run_files import JOB
 from dd_lightning.experiment.settings.study import StudyPlan
 from dd_lightning.lab.report.measures import check_objective, objective_of
 from dd_lightning.lab.report.study import read_study
-from dd_lightning.launch import sweep
 from dd_lightning.launch.commands import launch as app
-from dd_lightning.launch.sweep import find_or_take, fingerprint, own_folder, take
+from dd_lightning.launch.sweep import jobs as sweep_jobs
+from dd_lightning.launch.sweep.folders import find_or_take, fingerprint, own_folder, take
 from dd_lightning.records.tape import runs_in
 from tests.sweeps import MadeUpRuns, stamps, summaries
 
@@ -229,15 +229,15 @@ def test_a_job_that_another_process_plays_is_waited_for(tmp_path, monkeypatch, c
 
 def test_processes_of_an_earlier_start_are_awaited_then_named(tmp_path, monkeypatch):
     left = [[7, 8], [7], []]
-    monkeypatch.setattr(sweep, "leftovers", lambda folder: left.pop(0))
+    monkeypatch.setattr(sweep_jobs, "leftovers", lambda folder: left.pop(0))
     (tmp_path / "tape.jsonl").touch()
-    sweep.empty_folder(tmp_path)
+    sweep_jobs.empty_folder(tmp_path)
     assert left == [] and not list(tmp_path.iterdir())
-    monkeypatch.setattr(sweep, "leftovers", lambda folder: [7, 8])
-    monkeypatch.setattr(sweep, "LEFTOVERS_S", 0.0)
+    monkeypatch.setattr(sweep_jobs, "leftovers", lambda folder: [7, 8])
+    monkeypatch.setattr(sweep_jobs, "LEFTOVERS_S", 0.0)
     (tmp_path / "tape.jsonl").touch()
     with pytest.raises(ValueError, match="whose processes 7, 8 are still running"):
-        sweep.empty_folder(tmp_path)
+        sweep_jobs.empty_folder(tmp_path)
 
 
 def test_an_objective_is_a_measure_of_the_run(tmp_path):

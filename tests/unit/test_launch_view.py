@@ -6,12 +6,13 @@ import io
 import json
 import logging
 import os
+import subprocess
 import sys
 
 import pytest
 from rich.console import Console
 
-from dd_lightning.experiment.running.view import TableView, View, open_view
+from dd_lightning.experiment.running.view import TableView, View, next_lines, open_view
 from dd_lightning.records.tape import TAPE, TapeWriter
 from dd_lightning.syncer.status import StatusReport
 from tests.scripted_core import ScriptedCore
@@ -120,3 +121,15 @@ def test_a_warning_of_the_log_is_said_once(tmp_path, capsys, monkeypatch):
             log.warning("slow")
     log.warning("afterwards")
     assert capsys.readouterr().out == "warning: slow\nafterwards\n"
+
+
+def test_the_command_to_continue_works_from_any_folder(tmp_path, monkeypatch):
+    project, run = tmp_path / "my project", tmp_path / "run"
+    for folder in (project, run / "syncer"):
+        folder.mkdir(parents=True)
+    (run / "tape.jsonl").touch()
+    (run / "syncer" / "step-1-1.ckpt").touch()
+    monkeypatch.chdir(project)
+    command = next_lines(run, "interrupted", {})[-1].removeprefix("to continue: ")
+    shell = ["bash", "-c", f"dd-lightning() {{ pwd; }}; {command}"]
+    assert subprocess.check_output(shell, cwd=tmp_path, text=True) == f"{project}\n"

@@ -12,8 +12,9 @@ import torch
 from dd_lightning.algorithm.codecs import BFloat16Codec
 from dd_lightning.algorithm.sums import PIECE
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.header_bytes import checksum
 from dd_lightning.protocol.layout import build_layout
-from dd_lightning.protocol.messages import Contribution, TensorInfo, checksum
+from dd_lightning.protocol.messages import Contribution, TensorInfo
 from dd_lightning.syncer.module import Merger, SyncerModule
 from dd_lightning.transport.payload import PayloadCodec
 from tests.syncer_jobs import (

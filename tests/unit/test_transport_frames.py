@@ -9,8 +9,9 @@ import zlib
 import pytest
 import zmq
 
-from dd_lightning.protocol import messages
-from dd_lightning.protocol.messages import Progress, checksum, decode_at_syncer, encode, seal
+from dd_lightning.protocol import header_bytes, messages
+from dd_lightning.protocol.header_bytes import checksum, seal
+from dd_lightning.protocol.messages import Progress, decode_at_syncer, encode
 from dd_lightning.transport import frames
 from dd_lightning.transport.frames import CONTROL, DATA
 from tests.transport_samples import contribution, describe, from_learner, from_syncer, goodbye
@@ -76,7 +77,7 @@ def test_no_flipped_bit_of_a_header_passes():
     for bit in range(8 * len(header)):
         flipped = bytearray(header)
         flipped[bit // 8] ^= 1 << bit % 8
-        with pytest.raises(messages.Corrupt):
+        with pytest.raises(header_bytes.Corrupt):
             decode(CONTROL, bytes(flipped))
 
 

@@ -11,7 +11,7 @@ import zmq
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dd_lightning.protocol import messages
+from dd_lightning.protocol import header_bytes, messages
 from dd_lightning.transport import frames, pieces
 from dd_lightning.transport.frames import CONTROL, DATA, PIECES
 from dd_lightning.transport.pieces import KeptPayloads, Payloads, WrongPieces
@@ -190,14 +190,14 @@ def test_a_payload_above_the_limit_takes_no_memory():
     ends.send(bytes(3 * SIZE + 1))
     with pytest.raises(WrongPieces, match="at most 3000"):
         ends.arrive(DATA)
-    head = messages.seal(pieces._HEAD.pack(1, 10**15, 0))
+    head = header_bytes.seal(pieces._HEAD.pack(1, 10**15, 0))
     with pytest.raises(WrongPieces, match="at most 3000"):
         ends.receive_piece(head, SIZE)
 
 
 @pytest.mark.parametrize(("offset", "size"), [(1, SIZE), (0, SIZE - 1), (3 * SIZE, SIZE)])
 def test_a_piece_that_does_not_fit_is_refused(offset, size):
-    head = messages.seal(pieces._HEAD.pack(1, 3 * SIZE, offset))
+    head = header_bytes.seal(pieces._HEAD.pack(1, 3 * SIZE, offset))
     with pytest.raises(WrongPieces):
         Ends().receive_piece(head, size)
 
@@ -214,4 +214,4 @@ def test_a_list_of_pieces_of_a_wrong_length_is_refused(answer):
     ends = Ends()
     ends.send(bytes(3 * SIZE))
     with pytest.raises(WrongPieces):
-        ends.sender.sender.leave_out(messages.seal(answer))
+        ends.sender.sender.leave_out(header_bytes.seal(answer))

@@ -9,7 +9,7 @@ from dd_lightning.lab.network.link import LinkModel
 from dd_lightning.lab.network.proxy import SOCKET_BUFFER_BYTES
 from dd_lightning.lab.simulate.network import CHANNEL_ROUND_TRIPS
 from dd_lightning.learner.comm import Bounds
-from dd_lightning.protocol.messages import checksum
+from dd_lightning.protocol.header_bytes import checksum
 from dd_lightning.transport.frames import Arrival, Disconnected, Malformed
 from tests.transport_samples import fragment
 from tests.virtual_links import PROGRESS, SILENCE_S, Links, arrivals, profile

@@ -88,7 +88,9 @@ def next_lines(folder: Path, status: str, values: Mapping[str, Any]) -> list[str
     can_resume = values.get("mode") != "simulate" and any((folder / "syncer").glob("*.ckpt"))
     if status != "finished" and can_resume:
         where = setting_as_typed("hydra.run.dir", str(folder))
-        lines += [f"to continue: dd-lightning launch {where} launcher.resume=last"]
+        # A script, its modules and its data are found from the working folder.
+        there = shlex.join(["cd", str(Path.cwd())])
+        lines += [f"to continue: {there} && dd-lightning launch {where} launcher.resume=last"]
     return lines
 
 

@@ -33,7 +33,7 @@ def with_kept_ranks(
 ) -> dict[str, Any]:
     """Return a resume's changes, with those that leave each site the ranks in its file.
 
-    Until 0.6.0 a site's `gpus` chose no ranks, and following them now would multiply its batch.
+    If its file has other ranks than its `gpus` give, following those would multiply its batch.
     """
     kept: dict[str, Any] = {}
     for name, site in sites_of(stored).items():

@@ -36,7 +36,7 @@ class OptimizerSettings(pl.Callback):
         checkpoint[KEY] = self._digest
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
-        # Checkpoints before 0.7.0 have no digest.
+        # Without a digest, only the run's list of changed settings can tell.
         has_changed = checkpoint[KEY] != self._digest if KEY in checkpoint else self._was_changed
         if has_changed:
             self._checkpoint = checkpoint

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dd_lightning.commands.parsing import count
 from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
-from dd_lightning.settings.overrides import quoted as quoted
+from dd_lightning.settings.overrides import quoted
 
 COUNTS = (  # may be typed as 3B
     "budget.tokens",

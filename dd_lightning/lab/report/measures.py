@@ -16,7 +16,6 @@ from typing import Any
 
 from msgspec import structs
 
-from dd_lightning.checksums import read_json
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.study import LOSS, StudyPlan
 from dd_lightning.lab.report.series import Series
@@ -89,13 +88,6 @@ class StudyRun:
         series = read_results(folder).series.without_stops()
         plan = read_plan(config.get("study"))
         return cls(read_summary(folder), series, plan, folder=folder, config=config, **given)
-
-
-def read_job(mark: Path) -> dict[str, Any]:
-    """Return what a `job.json` records. Raises DamagedFile or OSError."""
-    fix = "Put back a copy of it, or move its folder out of the sweep."
-    job: dict[str, Any] = read_json(mark, dict, fix)
-    return job
 
 
 def loss_at_equal_tokens(run: StudyRun) -> float | None:

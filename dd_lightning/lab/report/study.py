@@ -32,7 +32,6 @@ from dd_lightning.lab.report.measures import (
     as_list,
     check_measure,
     measure_of,
-    read_job,
     read_plan,
 )
 from dd_lightning.lab.report.stored_rows import (
@@ -55,6 +54,7 @@ from dd_lightning.records.quality import own_metric
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.stored.job_mark import read_job
 
 OVERRIDES = Path(".hydra") / "overrides.yaml"  # what Hydra records of a job
 CONFIG = "config.yaml"

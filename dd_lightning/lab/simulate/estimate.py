@@ -30,7 +30,6 @@ from dd_lightning.lab.simulate.estimate_links import (
 )
 from dd_lightning.lab.simulate.stand_in import element_bytes
 from dd_lightning.learner.process.machine import (
-    DEFAULT_GPU_MEMORY_BYTES,
     MOST_CODEC_THREADS,
     NCCL_BYTES,
     boundary_s,
@@ -41,6 +40,7 @@ from dd_lightning.learner.process.machine import (
 )
 from dd_lightning.protocol.bandwidth.link_plan import RETURN_USE, cost, too_few_merges
 from dd_lightning.protocol.config import AUTO, LATE_SHARE, AlgorithmConfig, SyncerConfig
+from dd_lightning.protocol.defaults.automatic import DEFAULT_GPU_MEMORY_BYTES
 from dd_lightning.protocol.defaults.merge_cost import USUAL_TENSORS, MergeCost
 from dd_lightning.protocol.delivery.download_plan import group_of
 from dd_lightning.protocol.delivery.first_download import LEAST_ELEMENTS

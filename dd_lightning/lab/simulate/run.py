@@ -17,7 +17,6 @@ from typing import Any
 import lightning.pytorch as pl
 from msgspec.structs import replace
 
-from dd_lightning.errors import SettingError
 from dd_lightning.experiment.running.course import Place, Run
 from dd_lightning.experiment.running.jobs import RunJobs
 from dd_lightning.experiment.running.roles import SYNCER, learner_role, syncer_index, syncer_role
@@ -69,11 +68,6 @@ class SimulatedRun(Run):
         view: View,
         draw: bool = True,
     ) -> None:
-        if settings.resume is not None:
-            raise SettingError(
-                f"launcher.resume is {settings.resume!r}; allowed under mode=simulate: null. A "
-                "simulated run is repeated exactly by its seed instead."
-            )
         open_gpu(settings.experiment.trainer.get("accelerator"))
         for name in ("lightning.pytorch.utilities.rank_zero", "lightning.fabric.utilities.seed"):
             logging.getLogger(name).setLevel(logging.WARNING)

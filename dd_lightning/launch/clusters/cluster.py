@@ -32,9 +32,9 @@ from dd_lightning.launch.clusters.exit_codes import failed_jobs, forget_jobs
 from dd_lightning.launch.clusters.syncer_job import about_syncer_job
 from dd_lightning.launch.jobs.preparation import make_data
 from dd_lightning.launch.jobs.syncers import saving_s
-from dd_lightning.launch.sweep import read_status
 from dd_lightning.records.tape import SUMMARY, TAPE
 from dd_lightning.supervision.logs import failure_reason
+from dd_lightning.syncer.opening import open_run
 
 RUNNING = "running"  # an outcome: the launcher has left, the run goes on
 STOP_S = 60.0  # from "end the run" until its jobs are ended the hard way
@@ -93,7 +93,7 @@ def watch_run(engine: Engine, folder: Path, view: View, wait: bool = True) -> Ou
                 return Outcome(RUNNING)
             _end(folder, engine, jobs)
             return Outcome("interrupted")
-    status = read_status(folder) or "failed"
+    status = open_run(folder).status or "failed"
     if status == "finished":
         return Outcome(status)
     log = engine.log(SYNCER)
@@ -134,7 +134,7 @@ class ClusterWatch:
                 self._is_silent = False
                 self._tell(changes)
         except NoAnswer as error:
-            if read_status(self._folder) == "finished":
+            if open_run(self._folder).status == "finished":
                 self._states.known = {}
             elif not self._is_silent:
                 self._say(f"{error}; the run needs no answer, and is watched on")

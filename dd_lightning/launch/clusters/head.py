@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 from dd_lightning.errors import ExitCode, report_error
-from dd_lightning.experiment.run_files import CONFIG, KEYS
+from dd_lightning.experiment.run_files import KEYS
 from dd_lightning.experiment.running.roles import learner_role, syncer_role
 from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.launcher import LAST
@@ -22,11 +22,11 @@ from dd_lightning.host.users import writing_privately
 from dd_lightning.host.waiting import wait_until
 from dd_lightning.launch.clusters.exit_codes import exit_codes, failed_jobs
 from dd_lightning.launch.local import LocalPlace
-from dd_lightning.launch.sweep import read_run, read_status
+from dd_lightning.launch.resuming.resume import read_run
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output
-from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.supervision.restarts import IN_ORDER
+from dd_lightning.syncer.opening import open_run
 from dd_lightning.transport.addresses import locate, part_folder
 from dd_lightning.transport.keys import OPERATOR, key_file, load_dial_keys
 from dd_lightning.transport.learner_channel import OperatorChannel
@@ -41,11 +41,11 @@ def main(folder: Path) -> int:
     """Play the run, or the rest of it, and return an `ExitCode`."""
     mask_output()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
-    if read_status(folder) == "finished":
+    if open_run(folder).status == "finished":
         return ExitCode.FINISHED  # started again after its end
     try:
         has_begun = (folder / TAPE).exists()
-        values = read_run(folder, LAST) if has_begun else read_stored(folder / CONFIG)
+        values = read_run(folder, LAST) if has_begun else open_run(folder).settings
         mask_output(values)
         view = View(folder)
         outcome = HeadPlace(check_settings(values), folder, view.say).run(view)

@@ -27,8 +27,7 @@ from dd_lightning.errors import (
     refused_by_disk,
     wants_traceback,
 )
-from dd_lightning.experiment.run_files import CONFIG, JOB, claim_folder
-from dd_lightning.experiment.running.configs import make_folders
+from dd_lightning.experiment.run_files import JOB, claim_folder
 from dd_lightning.experiment.running.course import Outcome
 from dd_lightning.experiment.running.view import (
     SHOWS_DETAILS,
@@ -54,7 +53,7 @@ from dd_lightning.experiment.settings.hydra_files import (
 from dd_lightning.experiment.settings.library_logs import quiet_libraries
 from dd_lightning.experiment.settings.loggers import name_aim_experiment
 from dd_lightning.experiment.settings.refusals import check_flags, check_headers, one_line
-from dd_lightning.experiment.settings.site_ranks import values_of, with_kept_ranks
+from dd_lightning.experiment.settings.site_ranks import values_of
 from dd_lightning.experiment.settings.site_settings import SITES, with_sites
 from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.extras import missing_extra
@@ -62,35 +61,23 @@ from dd_lightning.lab.commands.shared_flags import as_settings
 from dd_lightning.lab.report.aim_view import with_choices
 from dd_lightning.lab.report.code_versions import record_code
 from dd_lightning.lab.report.measures import check_study, objective_of
-from dd_lightning.launch import sweep
 from dd_lightning.launch.clusters.cluster import RUNNING, engine_of, submit_run, watch_run
 from dd_lightning.launch.clusters.engine import NoAnswer
 from dd_lightning.launch.jobs.devices import take_gpu_for_job
 from dd_lightning.launch.jobs.starter import close_fork_server
 from dd_lightning.launch.local import run_locally
-from dd_lightning.launch.resuming.extension import (
-    changes_in,
-    refuse_unknown,
-    store_changes,
-    take_changes,
-    without_effect,
-)
 from dd_lightning.launch.resuming.own_code import MOST_MODULES, own_code, partly_read
-from dd_lightning.launch.resuming.resumed_changes import (
-    check_changed_task,
-    completed,
-    differences,
-    record,
-)
-from dd_lightning.launch.resuming.takeover import follow_mirror, provide_key, take_over
-from dd_lightning.launch.sweep import read_run
+from dd_lightning.launch.resuming.resume import resume_run
+from dd_lightning.launch.resuming.takeover import provide_key
+from dd_lightning.launch.sweep.folders import own_folder
+from dd_lightning.launch.sweep.jobs import as_job, empty_folder, job_mirror, store_plan
+from dd_lightning.launch.sweep.whole import ends_with_sweep
 from dd_lightning.records.loggers import archive_aim_run
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.overrides import setting_as_typed
-from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.supervision.processes import ChildFailed, leave_at_once
-from dd_lightning.syncer.folder import RunLock
+from dd_lightning.syncer.opening import open_run
 
 DRAWS_SIMULATION = ContextVar("draws_simulation", default=True)  # its figures and its report
 
@@ -187,13 +174,13 @@ def run_experiment(config: DictConfig) -> Any:
         return _watch(folder, values) if _is_on_cluster(folder, values) else _play(folder, values)
     check_run_folder("hydra.sweep.dir", hydra_config.sweep.dir)
     with (
-        sweep.ends_with_sweep() if _is_worker() else nullcontext(),
-        sweep.own_folder(folder, as_given, hydra_config.overrides.task),
+        ends_with_sweep() if _is_worker() else nullcontext(),
+        own_folder(folder, as_given, hydra_config.overrides.task),
     ):
         try:
-            return _play_job(folder, sweep.as_job(values, hydra_config.overrides.task))
+            return _play_job(folder, as_job(values, hydra_config.overrides.task))
         except KeyboardInterrupt:
-            if values["mode"] == "simulate" and sweep.read_status(folder) != "finished":
+            if values["mode"] == "simulate" and open_run(folder).status != "finished":
                 archive_aim_run(folder, values["logger"] or {})  # it cannot be resumed
             where = setting_as_typed("hydra.sweep.dir", str(hydra_config.sweep.dir))
             print(f"to continue: the same command with {where}", flush=True)
@@ -217,12 +204,12 @@ def _is_worker() -> bool:
 def _play_job(folder: Path, values: dict[str, Any]) -> Any:
     """A job of a sweep, unless it has finished."""
     # The cluster is asked before the summary is read: a run that ends between the two has finished.
-    is_on_cluster = sweep.read_status(folder) != "finished" and _is_on_cluster(folder, values)
-    status = sweep.read_status(folder)
+    is_on_cluster = open_run(folder).status != "finished" and _is_on_cluster(folder, values)
+    status = open_run(folder).status
     if status == "finished":
         check_study(values)
         found = objective_of(folder, values)
-        sweep.store_plan(folder, values.get("study"))
+        store_plan(folder, values.get("study"))
         print(f"skipped: {folder} has finished; objective {found}", flush=True)
         return found
     if is_on_cluster:
@@ -234,12 +221,14 @@ def _play_job(folder: Path, values: dict[str, Any]) -> Any:
         if has_begun:
             said = f"earlier start {status or 'cut short'}: anew in {folder}"
             print(said, flush=True)
-        archive_aim_run(folder, _of_folder(folder, values).get("logger") or {})
-        sweep.empty_folder(folder)
+        archive_aim_run(folder, (open_run(folder).settings or values).get("logger") or {})
+        empty_folder(folder)
         values = values | {"launcher": values["launcher"] | {"resume": None}}
     if isinstance(mirror := values["launcher"].get("mirror"), str):
-        before = _of_folder(folder, values)["launcher"].get("mirror") if goes_on else None
-        mirror = sweep.job_mirror(mirror, folder, before)
+        before = (
+            (open_run(folder).settings or values)["launcher"].get("mirror") if goes_on else None
+        )
+        mirror = job_mirror(mirror, folder, before)
         values = values | {"launcher": values["launcher"] | {"mirror": mirror}}
     return _play(folder, values)
 
@@ -262,7 +251,7 @@ def _play(folder: Path, values: dict[str, Any]) -> Any:
 
 def _watch(folder: Path, values: dict[str, Any]) -> Any:
     """Follow the run that an earlier launcher has left on a cluster; returns as `_conclude`."""
-    wait, stored = bool(values["launcher"].get("wait", True)), _of_folder(folder, values)
+    wait, stored = bool(values["launcher"].get("wait", True)), (open_run(folder).settings or values)
     outcome = watch_run(engine_of(stored, folder), folder, open_view(folder), wait)
     return _conclude(outcome, folder, stored)
 
@@ -291,8 +280,13 @@ def _conclude(outcome: Outcome, folder: Path, values: dict[str, Any]) -> Any:
 
 def _is_on_cluster(folder: Path, values: dict[str, Any]) -> bool:
     """Whether a cluster's engine has the run. Raises RunFailed where it does not say."""
-    values = _of_folder(folder, values)  # a run is where it was started, whatever is asked now
-    if is_data_parallel(values) or values["launcher"].get("name") in ("local", SITES):
+    values = (
+        open_run(folder).settings or values
+    )  # a run is where it was started, whatever is asked now
+    if is_data_parallel(values) or values.get("launcher", {}).get("name", "local") in (
+        "local",
+        SITES,
+    ):
         return False
     try:
         return bool(engine_of(values, folder).states())
@@ -303,44 +297,13 @@ def _is_on_cluster(folder: Path, values: dict[str, Any]) -> bool:
         ) from error
 
 
-def _of_folder(folder: Path, values: dict[str, Any]) -> dict[str, Any]:
-    """The configuration of the run that was started in `folder`, if one was; else `values`."""
-    stored = read_stored(folder / CONFIG) if (folder / CONFIG).is_file() else None
-    return stored if isinstance(stored, dict) and "launcher" in stored else values
-
-
-def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
-    """Checked; those of the run in `folder` where that is continued."""
-    overrides = HydraConfig.get().overrides.task
-    given, changes = values, changes_in(overrides, values)
-    mirror, key = (values["launcher"].get(name) for name in ("mirror", "recovery_key"))
-    if (resume := values["launcher"].get("resume")) is not None:
-        take_changes(folder)
-        if mirror is not None and not sweep.holds_run(folder):
-            claim_folder(folder)
-            take_over(folder, str(mirror), key, print)
-        elif (
-            sweep.holds_run(folder) and (stored := _of_folder(folder, values))["mode"] != "simulate"
-        ):
-            url = changes.get("launcher.mirror", stored["launcher"].get("mirror"))
-            if url is not None:
-                follow_mirror(folder, str(url), key, print)
-        stored = _of_folder(folder, values)
-        mask_output(stored)
-        if sweep.holds_run(folder):
-            changes = with_kept_ranks(folder, stored, completed(stored, changes))
-        values = read_run(folder, resume, changes)
-        mask_output(values)
-        refuse_unknown(overrides, given, values)
-        for sentence in without_effect(overrides, given, values):
-            print(f"warning: {sentence}", file=sys.stderr, flush=True)
-    else:
-        experiment = HydraConfig.get().runtime.choices.get("experiment")
-        values = name_aim_experiment(values, experiment)
-        values = with_choices(values, HydraConfig.get().runtime.choices, own_code(values))
-    settings = check_settings(values)
+def _new_settings(folder: Path, values: dict[str, Any]) -> Settings:
+    """Check the settings of a new run, and claim its folder."""
+    choices = HydraConfig.get().runtime.choices
+    values = name_aim_experiment(values, choices.get("experiment"))
+    settings = check_settings(with_choices(values, choices, own_code(values)))
     check_study(settings.values)
-    if settings.resume is None and (folder / TAPE).exists():
+    if (folder / TAPE).exists():
         allowed = "another one (hydra.run.dir, or --folder of `dd-lightning run`)"
         if settings.experiment.mode != "simulate":  # a simulation cannot be resumed
             allowed += ", or launcher.resume=last to go on with that run"
@@ -348,18 +311,20 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
             f"the run's folder is {str(folder)!r}, which holds a run already; allowed: {allowed}."
         )
     claim_folder(folder)
-    if settings.resume is not None and settings.experiment.mode != "simulate":
-        make_folders(folder, settings.experiment.syncers)
-        changed = differences(stored, settings, changes)
-        check_changed_task(settings, changed)
-        RunLock(folder / "syncer", claim=False).release()  # a live run keeps its settings
-        store_changes(settings, folder, changes)
-        for line in record(folder, settings, changed):
-            print(line, flush=True)
+    return settings
+
+
+def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
+    """Checked; those of the run in `folder` where that is continued."""
+    if values["launcher"].get("resume") is None:
+        settings = _new_settings(folder, values)
+    else:
+        settings = resume_run(folder, values, HydraConfig.get().overrides.task)
+    key = values["launcher"].get("recovery_key")
     if settings.launcher.mirror is not None and settings.experiment.mode != "simulate":
         for line in provide_key(folder, settings.launcher.mirror, key):
             print(line, flush=True)
-    if not is_data_parallel(values):
+    if not is_data_parallel(settings.values):
         for sentence in settings.syncer.cautions():
             print(f"warning: {sentence}", file=sys.stderr, flush=True)
     return settings

@@ -18,9 +18,10 @@ from collections.abc import Sequence
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.host.cores import usable_cores
-from dd_lightning.lab.commands.shared_flags import folder_setting, quoted, sites_setting
+from dd_lightning.lab.commands.shared_flags import folder_setting, sites_setting
 from dd_lightning.launch.commands import launch
 from dd_lightning.launch.jobs.devices import visible_gpus
+from dd_lightning.settings.overrides import quoted
 
 SETTING = re.compile(r"^[~+]*\w[\w./@-]*=")  # of the launcher, before the script
 EXAMPLE = "dd-lightning run --learners 2 train.py"

@@ -15,7 +15,6 @@ from pathlib import Path
 from dd_lightning.experiment.running.roles import EVALUATOR, learner_role
 from dd_lightning.experiment.settings.learner import learner_values
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.host.gpus import GPUS as GPUS
 from dd_lightning.host.gpus import about_unusable_gpus, gpu_files, gpu_variable, showing_only
 from dd_lightning.host.locks import lock_free_byte
 

@@ -157,7 +157,7 @@ def store_changes(settings: Settings, folder: Path, changes: Mapping[str, Any]) 
     if not changes:
         return
     with taking_turns(folder / CONFIG):
-        # Only what changes is written: an earlier release's run keeps that release's defaults.
+        # Only what changes is written: a run keeps the defaults with which it began.
         syncer = read_stored(folder / SYNCER_CONFIG)
         checked = settings.syncer.to_dict()
         for key in ("timeouts.rejoin", *filter(None, map(syncer_key, changes))):

@@ -43,6 +43,7 @@ from dd_lightning.scheduler import is_started_again
 from dd_lightning.settings.masking import mask_text
 from dd_lightning.settings.yaml_files import read_stored, write_stored
 from dd_lightning.supervision.restarts import IN_ORDER
+from dd_lightning.syncer.opening import open_run
 from dd_lightning.transport.keys import (
     ALLOWED_FILE,
     LEARNER,
@@ -286,7 +287,7 @@ def add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
 
 def _add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
     """The site counts once `config.yaml` has it, which is written last."""
-    values = read_stored(run / CONFIG)
+    values = open_run(run).settings
     if not isinstance(launcher := values.get("launcher"), dict) or not launcher.get("sites"):
         raise SettingError(f"{run / CONFIG} names no sites; put back the file that the run wrote.")
     site = read_site(name, entry)

@@ -32,8 +32,9 @@ from dd_lightning.protocol.accounts import in_batches
 from dd_lightning.protocol.cuts import CutLink, join_of_cut
 from dd_lightning.protocol.delivery.last_download import DownloadingLink
 from dd_lightning.protocol.donations import StateLink
+from dd_lightning.protocol.header_bytes import checksum
 from dd_lightning.protocol.learner_link import LearnerLink
-from dd_lightning.protocol.messages import Join, checksum
+from dd_lightning.protocol.messages import Join
 from dd_lightning.protocol.model.model_files import FilesLink
 from dd_lightning.scheduler import RUN_CONFIG
 from dd_lightning.settings.masking import mask

@@ -17,7 +17,7 @@ from torch import nn
 
 from dd_lightning.hub_models.pretrained import describe, find_pretrained, plain
 from dd_lightning.learner.options import Options, is_batch_size
-from dd_lightning.protocol.messages import checksum
+from dd_lightning.protocol.header_bytes import checksum
 
 MOST_SHOWN = 60  # characters of a value; a longer one is cut, and gets a digest
 PROBE = "The Learners' naïve  café, 12345 times:\n\tdef f(x): 東京 Привет 🙂"

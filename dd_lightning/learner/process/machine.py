@@ -11,9 +11,10 @@ import math
 
 from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.defaults.automatic import (
-    DEFAULT_GPU_MEMORY_BYTES as DEFAULT_GPU_MEMORY_BYTES,
+    DEFAULT_GPU_MEMORY_BYTES,
+    MOST_LOAD,
+    most_elements,
 )
-from dd_lightning.protocol.defaults.automatic import MOST_LOAD, most_elements
 
 CPUS_PER_GPU = 4  # that a learner on GPUs is expected to keep busy, with its data loaders
 MOST_CODEC_THREADS = 8  # more would only wait for memory

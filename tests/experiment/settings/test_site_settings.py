@@ -21,7 +21,7 @@ from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.launch.commands.run import to_overrides
 from dd_lightning.launch.sites.remote_shell import remote_script
 from dd_lightning.launch.sites.site_file import SiteFile, site_path
-from dd_lightning.launch.sweep import job_mirror
+from dd_lightning.launch.sweep.jobs import job_mirror
 from dd_lightning.learner.options import check_codec
 from dd_lightning.records.data_account import Account, read_account
 from dd_lightning.records.site_reports import SiteReports, final_report

@@ -15,7 +15,7 @@ from dd_lightning.experiment.settings.syncer_settings import ALIASES, OPEN, REFU
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.launch.commands.run import to_overrides
 from dd_lightning.launch.resuming.extension import changes_in, store_changes, without_effect
-from dd_lightning.launch.sweep import read_run
+from dd_lightning.launch.resuming.resume import read_run
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.settings.nested import value_at
 from dd_lightning.settings.yaml_files import read_yaml

@@ -15,7 +15,7 @@ from dd_lightning.lab.report.stored_rows import read_rows
 from dd_lightning.lab.report.study import groups_csv, runs_csv
 from dd_lightning.lab.report.study_report import draw_pareto, render_study
 from dd_lightning.lab.report.style import house_style
-from dd_lightning.launch.sweep import SaysHowToGoOn
+from dd_lightning.launch.sweep.whole import SaysHowToGoOn
 from tests.lab.report.test_fair_studies import add_run, read
 from tests.unit.test_launch_settings import resolved
 

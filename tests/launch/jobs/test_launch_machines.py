@@ -14,8 +14,8 @@ from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.learner import train
 from dd_lightning.experiment.training.task import check_task, validation_trainer
 from dd_lightning.host.disks import is_on_network_disk
-from dd_lightning.launch import sweep
 from dd_lightning.launch.jobs.devices import deal_gpus
+from dd_lightning.launch.sweep import folders
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit
@@ -74,7 +74,7 @@ def test_a_sweep_locks_as_nfs_demands(tmp_path, monkeypatch):
     modes = []
     mode_of = fcntl.fcntl
     monkeypatch.setattr(fcntl, "flock", lambda file, _: modes.append(mode_of(file, fcntl.F_GETFL)))
-    with sweep.own_folder(tmp_path, {"seed": 1}, []):
+    with folders.own_folder(tmp_path, {"seed": 1}, []):
         assert {mode & os.O_ACCMODE for mode in modes} == {os.O_WRONLY, os.O_RDWR}
 
 

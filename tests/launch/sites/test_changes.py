@@ -21,11 +21,11 @@ from dd_lightning.launch.resuming.extension import (
     store_changes,
     without_effect,
 )
+from dd_lightning.launch.resuming.resume import read_run
 from dd_lightning.launch.resuming.resumed_changes import check_changed_task, completed, record
 from dd_lightning.launch.sites.changes import current_settings, write_changes
 from dd_lightning.launch.sites.home import HomePlace
 from dd_lightning.launch.sites.site_file import site_path, write_site_file
-from dd_lightning.launch.sweep import read_run
 from dd_lightning.records.site_reports import SiteReports
 from dd_lightning.settings.nested import value_at
 from dd_lightning.settings.yaml_files import read_stored

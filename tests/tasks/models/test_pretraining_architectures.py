@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from dd_lightning.tasks.models import blocks, hub
+from dd_lightning.algorithm.structure import blocks_of, hidden_matrices
+from dd_lightning.tasks.models import hub
 from tests.small_models import batch_for, small
 from tests.support.streamed_data import END, word_tokenizer
 
@@ -73,7 +74,7 @@ def test_a_nested_field_leaves_the_others_as_they_are():
 
 def test_lists_with_an_entry_for_each_layer_follow_the_depth(saved):
     module = built(model=saved("smollm3"), config={"num_hidden_layers": 2})
-    assert len(blocks.blocks_of(module.model)) == 2
+    assert len(blocks_of(module.model)) == 2
 
 
 @pytest.mark.parametrize(
@@ -99,9 +100,7 @@ def test_experts_train_where_transformers_has_a_coefficient_but_no_balancing_los
 
 def test_muon_leaves_the_decay_rates_of_a_state_space_model_to_adamw(saved):
     network = built(model=saved("mamba")).model
-    assert id(network.backbone.layers[0].mixer.A_log) not in map(
-        id, blocks.hidden_matrices(network)
-    )
+    assert id(network.backbone.layers[0].mixer.A_log) not in map(id, hidden_matrices(network))
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning:peft")

@@ -11,6 +11,7 @@ from lightning.pytorch.loggers import CSVLogger
 from PIL import Image
 
 from dd_lightning.algorithm import MuonWithAdamW
+from dd_lightning.algorithm.structure import blocks_of, hidden_matrices
 from dd_lightning.tasks.models import blocks, hub
 from dd_lightning.tasks.models.retrieval import recalls
 from dd_lightning.tasks.models.settings import check_module
@@ -63,7 +64,7 @@ def test_activation_checkpointing_recomputes_and_changes_no_loss_or_name(task):
     torch.manual_seed(0)
     saving.configure_model()
     calls = []
-    block = blocks.blocks_of(saving.model)[0]
+    block = blocks_of(saving.model)[0]
     forward = block.forward
     block.forward = lambda *args, **kwargs: calls.append(1) or forward(*args, **kwargs)
     assert losses(saving, 2) == pytest.approx(expected, rel=1e-5)
@@ -103,7 +104,7 @@ def test_compiled_blocks_give_the_same_losses_and_share_their_code(
 def test_muon_takes_the_hidden_matrices_and_the_experts_but_no_embedding_or_head():
     module = small("moe")
     module.configure_model()
-    taken = set(map(id, blocks.hidden_matrices(module.model)))
+    taken = set(map(id, hidden_matrices(module.model)))
     left = {name for name, one in module.model.named_parameters() if id(one) not in taken}
     assert {name for name in left if "norm" not in name} == {"model.embed_tokens.weight"}
 
