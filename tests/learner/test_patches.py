@@ -1,4 +1,4 @@
-"""The list of patches is complete, the manual has it, and a plain Trainer notices none."""
+"""The manual's list of patches is complete, and a plain Trainer notices none."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,6 @@ import lightning.pytorch as pl
 import pytest
 
 import dd_lightning
-from dd_lightning.learner.patches import PATCHES
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from tests.trainers import QUIET, Regression, loader
 
@@ -21,15 +20,10 @@ REPLACES = re.compile(
 
 
 def test_each_file_that_replaces_something_is_listed():
-    listed = {PACKAGE / one.file for one in PATCHES}
+    table = (PACKAGE.parent / "docs/architecture.md").read_text().partition("## What is patched")[2]
+    listed = {PACKAGE / file for file in re.findall(r"`([\w/]+\.py)` \|$", table, re.MULTILINE)}
     found = {one for one in PACKAGE.glob("learner/**/*.py") if REPLACES.search(one.read_text())}
     assert found and found <= listed and all(map(Path.exists, listed))
-
-
-def test_the_manual_has_the_same_table():
-    page = (Path(__file__).parents[2] / "docs/architecture.md").read_text()
-    rows = page.partition("| what | when | why |\n|---|---|---|\n")[2].partition("\n\n")[0]
-    assert rows.splitlines() == [f"| {one.what} | {one.lasts} | {one.reason} |" for one in PATCHES]
 
 
 @pytest.mark.filterwarnings("ignore:You defined a `validation_step`|.* exists and is not empty")

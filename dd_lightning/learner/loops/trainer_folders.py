@@ -175,7 +175,7 @@ def _load_own(path: Any, *arguments: Any, **options: Any) -> Any:
 
 @functools.cache
 def wrap_lightning() -> None:
-    """Put the wrappers in place, once. `patches.py` lists them."""
+    """Put the wrappers in place, once."""
     for owner, name, wrapper in (
         (Trainer, "log_dir", property(_own_log_dir, doc=Trainer.log_dir.__doc__)),
         (_CheckpointConnector, "_parse_ckpt_path", _search_later),
