@@ -20,6 +20,7 @@ SYNCER_CONFIG = "syncer.yaml"  # what the syncers are started with
 KEYS = "keys"  # a folder
 CUTS = "cuts"  # the folder of consistent cuts, the syncer's and each learner's
 JOB = "job.json"  # in the folder of a run: what the launcher records of a job of a sweep
+SPANS = "virtual_steps.csv"  # in a simulated learner's folder, if launcher.step_log is true
 FIGURE_TITLES = {  # by the names of their files, in the order of the report
     "metric": "The task's own metric against tokens",
     "loss_tokens": "Validation loss against tokens",

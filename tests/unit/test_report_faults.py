@@ -8,7 +8,8 @@ import pytest
 
 from dd_lightning.lab.report.figures import draw_timeline
 from dd_lightning.lab.report.page import report_run
-from dd_lightning.lab.report.series import Faults, Series
+from dd_lightning.records.faults import Faults
+from dd_lightning.records.series import Series
 from tests.tapes import Tape, small_tape
 
 pytestmark = pytest.mark.unit

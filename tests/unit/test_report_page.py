@@ -17,10 +17,10 @@ from dd_lightning.experiment.run_files import FIGURE_TITLES
 from dd_lightning.lab.report import page, style
 from dd_lightning.lab.report.figures import draw_timeline, draw_train_loss, token_parts
 from dd_lightning.lab.report.page import answer, format_seconds, question, render_run, report_run
-from dd_lightning.lab.report.series import AWAY, HANDING_IN, PAUSED, STEPPING, Series, Span
 from dd_lightning.lab.report.style import DARK, LINES, PALE, PAPER
 from dd_lightning.records import read_tape, summarize
 from dd_lightning.records.data_account import ACCOUNT, Account
+from dd_lightning.records.series import AWAY, HANDING_IN, PAUSED, STEPPING, Series, Span
 from dd_lightning.records.summary import RunReader, compare_bytes, data_parallel_bytes, format_bytes
 from dd_lightning.records.tape import runs_in
 from tests.fleet_tapes import fleet_tape

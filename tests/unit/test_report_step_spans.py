@@ -6,8 +6,8 @@ import json
 
 import pytest
 
+from dd_lightning.experiment.run_files import SPANS
 from dd_lightning.lab.report.measures import StudyRun
-from dd_lightning.lab.report.series import SPANS
 from dd_lightning.lab.report.study_report import read_work
 from dd_lightning.lab.simulate.learner import record_step
 from dd_lightning.records.tape import FIELDS

@@ -19,9 +19,9 @@ from dd_lightning.lab.report.measures import (
     read_plan,
     seconds_to_loss,
 )
-from dd_lightning.lab.report.series import Series
 from dd_lightning.lab.report.study import Spread, cell, compare, read_study, titles
 from dd_lightning.records import summarize
+from dd_lightning.records.series import Series
 from dd_lightning.records.summary import write_summary
 from tests.tapes import Tape
 

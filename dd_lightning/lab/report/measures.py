@@ -18,9 +18,9 @@ from msgspec import structs
 
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.study import LOSS, StudyPlan
-from dd_lightning.lab.report.series import Series
 from dd_lightning.records.quality import direction_of, metric_label
 from dd_lightning.records.running_summary import read_results
+from dd_lightning.records.series import Series
 from dd_lightning.records.summary import read_summary, total_of
 from dd_lightning.records.tape import finite
 from dd_lightning.settings.reading import did_you_mean, read_struct

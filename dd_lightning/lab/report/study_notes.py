@@ -14,9 +14,9 @@ from dd_lightning.experiment.settings.study import LOSS
 from dd_lightning.lab.report.code_versions import CODE
 from dd_lightning.lab.report.grouping import SEED, UNSET
 from dd_lightning.lab.report.measures import TIME_TO_LOSS, StudyRun, measure_of
-from dd_lightning.lab.report.series import STEPPING
 from dd_lightning.lab.report.stored_settings import titles
 from dd_lightning.lab.report.study import Group, Spread, Study
+from dd_lightning.records.series import STEPPING
 
 SAME_COST = 0.02  # tokens, times and bytes that differ by a smaller share count as equal
 SAME_LOSS = 1e-3  # two evaluations of one model on the same samples differ by a smaller share

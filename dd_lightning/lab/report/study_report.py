@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dd_lightning.errors import SettingError, some_names
+from dd_lightning.experiment.run_files import SPANS
 from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.study import LOSS
 from dd_lightning.files import write_atomically
@@ -19,7 +20,6 @@ from dd_lightning.lab.report import style
 from dd_lightning.lab.report.latex import latex_table
 from dd_lightning.lab.report.measures import COSTS, MEASURES, StudyRun, measure_of
 from dd_lightning.lab.report.page import render_page
-from dd_lightning.lab.report.series import SPANS
 from dd_lightning.lab.report.stored_settings import short
 from dd_lightning.lab.report.study import (
     Group,

@@ -10,12 +10,12 @@ from omegaconf import DictConfig
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.lab.report.aim_view import shown_of
-from dd_lightning.lab.report.series import Series
 from dd_lightning.lab.report.stored_rows import read_rows
 from dd_lightning.lab.report.study import groups_csv, runs_csv
 from dd_lightning.lab.report.study_report import draw_pareto, render_study
 from dd_lightning.lab.report.style import house_style
 from dd_lightning.launch.sweep.whole import SaysHowToGoOn
+from dd_lightning.records.series import Series
 from tests.lab.report.test_fair_studies import add_run, read
 from tests.unit.test_launch_settings import resolved
 

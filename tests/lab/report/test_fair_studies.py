@@ -9,13 +9,13 @@ import yaml
 
 from dd_lightning.cli import main
 from dd_lightning.lab.report.latex import latex_table
-from dd_lightning.lab.report.series import Series
 from dd_lightning.lab.report.study import read_study, runs_csv, table_of
 from dd_lightning.lab.report.study_curves import curve_of
 from dd_lightning.lab.report.study_notes import study_notes
 from dd_lightning.lab.report.study_report import draw_ranking
 from dd_lightning.lab.report.style import house_style
 from dd_lightning.records import summarize
+from dd_lightning.records.series import Series
 from dd_lightning.records.summary import write_summary
 from dd_lightning.records.tape import runs_in
 from tests.tapes import Tape
