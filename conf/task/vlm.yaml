@@ -63,8 +63,7 @@ data:
   validation_samples: 512  # The number of samples in a validation. `null` takes all.
   shuffle_buffer: 1000  # This many samples are shuffled together.
   shuffle_bytes: 134217728  # The most memory that the shuffle buffer takes in a loader process.
-  # `mixed` alternates between files. `sequential` keeps the order and the held-out part of release
-  # 0.2.0.
+  # `mixed` alternates between files. `sequential` reads them one by one, and holds other samples out.
   order: mixed
   max_skipped: 0.1  # A learner fails if it has to skip more than this share of its samples.
   seed: ${seed}  # The seed of the samples' order.

@@ -30,6 +30,7 @@ from dd_lightning.protocol.defaults import automatic
 from dd_lightning.protocol.defaults.presets import AUTO, PAPER, PRESETS
 from dd_lightning.protocol.messages import Join
 from dd_lightning.settings.fields import (
+    FINITE,
     OF_THE_RUN,
     AtLeast0,
     AtLeast1,
@@ -61,8 +62,10 @@ Auto = Literal["auto"]
 NameOrClass = str | dict[str, Any]  # a built-in choice, or {_target_: ...}
 Count = Annotated[int, Meta(ge=1, le=MOST_COUNT)]
 Several = Annotated[int, Meta(ge=1, le=10_000)]  # learners or fragments
-Wait = Annotated[float, Meta(gt=0, le=1e300, title="seconds")]  # the upper bound refuses infinity
-WaitOr0 = Annotated[float, Meta(ge=0, le=1e300, title="seconds")]
+Wait = Annotated[float, Meta(gt=0, le=FINITE, title="seconds")]
+WaitOr0 = Annotated[float, Meta(ge=0, le=FINITE, title="seconds")]
+Interval = Annotated[float, Meta(gt=0, title="seconds")]  # infinity means never
+IntervalOr0 = Annotated[float, Meta(ge=0, title="seconds")]
 GpuMemory = Annotated[float, Meta(ge=GPU_MEMORY_GB[0], le=GPU_MEMORY_GB[1])]
 
 OF_LEARNERS = Fixed("Learners that go on with the run keep to it.")
@@ -244,7 +247,7 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     heartbeat: Wait = 2.0
     """A learner's background thread reports to the syncer at least this often."""
-    silence: Annotated[float, Meta(ge=1, le=1e300, title="seconds")] = 2.0
+    silence: Annotated[float, Meta(ge=1, le=FINITE, title="seconds")] = 2.0
     """A learner reconnects if it has heard nothing from the syncer for this long. It hears a
     sign of life twice a second."""
     lease: Wait = 10.0
@@ -355,7 +358,9 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     run ends at `max_steps`."""
     seed: int = 0
     """The seed that learners get with their data slot."""
-    checkpoint_every_s: Annotated[Wait | Auto, Spelled("checkpoint.every_s"), OF_THE_RUN] = "auto"
+    checkpoint_every_s: Annotated[Interval | Auto, Spelled("checkpoint.every_s"), OF_THE_RUN] = (
+        "auto"
+    )
     """The seconds between two checkpoints of the syncer, and of a task's learners. `auto` is 30 for
     a tiny model, and grows with the model."""
     checkpoint_keep: Annotated[AtLeast1, Spelled("checkpoint.keep"), OF_THE_RUN] = 3
@@ -366,9 +371,9 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         Count | None, Spelled("checkpoint.keep_every_tokens"), OF_THE_RUN
     ] = None
     """The syncer keeps a checkpoint for good whenever this many more tokens are merged."""
-    mirror_every_s: Annotated[WaitOr0 | None, Spelled("checkpoint.mirror_every_s"), OF_THE_RUN] = (
-        None
-    )
+    mirror_every_s: Annotated[
+        IntervalOr0 | None, Spelled("checkpoint.mirror_every_s"), OF_THE_RUN
+    ] = None
     """The seconds between two copies to the mirror. `null` means 600, or 20 times
     `checkpoint.every_s` if you have set that."""
     merge_threads: Annotated[

@@ -24,6 +24,7 @@ from msgspec import Meta, Struct
 
 M = TypeVar("M")
 
+FINITE = 1e300  # as an upper bound, it refuses infinity
 AtLeast0 = Annotated[int, Meta(ge=0)]
 AtLeast1 = Annotated[int, Meta(ge=1)]
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]  # the upper bound refuses infinity

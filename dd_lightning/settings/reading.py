@@ -15,7 +15,7 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 import msgspec
 
 from dd_lightning.errors import SettingError
-from dd_lightning.settings.fields import fields_of, is_struct
+from dd_lightning.settings.fields import FINITE, fields_of, is_struct
 
 T = TypeVar("T", bound=msgspec.Struct)
 NOUNS = {
@@ -111,6 +111,8 @@ def in_words(kind: Any, value: Any = None) -> str:
         for name, sign in BOUNDS.items()
         if (bound := getattr(meta, name)) is not None and (sign[0] == ">" or bound <= reached)
     ]
+    if meta.le == FINITE and reached > FINITE:
+        bounds[-1] = "finite"
     if inner is str and meta.min_length:
         bounds.append("that is not empty")
     return f"{meta.title or in_words(inner)} {' and '.join(bounds)}".strip()

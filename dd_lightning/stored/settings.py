@@ -7,6 +7,7 @@ default changes what a run does, raise `FORMAT` and give earlier runs their valu
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping
 from typing import Any
 
@@ -22,7 +23,8 @@ ABSENT_OF_LAUNCH: dict[str, dict[str, Any]] = {
     "learner": {"data": None, "own_randomness": True},
     "chaos": {"faults": []},
 }
-NULL_OF_LAUNCH = {"checkpoint.history": 12, "network.learner_regions": []}  # what `null` meant
+# What `null` meant.
+NULL_OF_LAUNCH = {("checkpoint", "history"): 12, ("network", "learner_regions"): []}
 # Up to 0.9.0, `algorithm.auto_version` chose our own rules. What `auto` meant under version 1 has
 # these names today. Version 2 differed from today's rules only in details that have no setting.
 AUTO_OF_VERSION_1 = {"merge": "adaptive", "apply": "mix"}
@@ -61,34 +63,28 @@ def migrate_settings(values: Mapping[str, Any]) -> dict[str, Any]:
 
     Any other mapping only gets today's paths of classes. Raises SettingError for a later format.
     """
-    if not isinstance(values.get("algorithm"), Mapping):
-        return dict(with_todays_classes(dict(values)))
-    if "format" in values:
-        return migrate_given(values)
-    values = dict(values)
-    if values["algorithm"].get("preset") != "data_parallel":  # the baseline has none of these
-        values["algorithm"] = {"auto_version": 1, **ABSENT_OF_ALGORITHM, **values["algorithm"]}
-    if "task" not in values:
-        return migrate_given({"format": FORMAT, **ABSENT_OF_SYNCER, **values})
-    for group, absent in ABSENT_OF_LAUNCH.items():
-        if isinstance(values.get(group), Mapping):
-            values[group] = {**absent, **values[group]}
-    for key, value in NULL_OF_LAUNCH.items():
-        group, name = key.split(".")
-        if name in values.get(group, ()) and values[group][name] is None:
-            values[group] = {**values[group], name: value}
-    values["task"] = _with_order(values["task"])
-    return migrate_given({"format": FORMAT, **values})
+    settings: dict[str, Any] = with_todays_classes(dict(values))  # a copy
+    algorithm = settings.get("algorithm")
+    if not isinstance(algorithm, dict):
+        return settings
+    if "format" in settings:
+        return migrate_given(settings)
+    if algorithm.get("preset") != "data_parallel":  # the baseline has none of these
+        settings["algorithm"] = {"auto_version": 1, **ABSENT_OF_ALGORITHM, **algorithm}
+    settings = _of_launch(settings) if "task" in settings else ABSENT_OF_SYNCER | settings
+    return {"format": FORMAT, **migrate_given(settings)}
 
 
 def migrate_given(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return settings without their former keys. Those that were left out stay absent."""
-    if values.get("format", FORMAT) != FORMAT:
+    given: dict[str, Any] = with_todays_classes(dict(values))
+    if given.get("format", FORMAT) != FORMAT:
         raise SettingError(
-            f"the settings have format {values['format']!r}; allowed: {FORMAT}. If a later release "
+            f"the settings have format {given['format']!r}; allowed: {FORMAT}. If a later release "
             "has written them, upgrade dd-lightning."
         )
-    given: dict[str, Any] = with_todays_classes(dict(values))
+    if "format" in given:
+        return given
     given.pop("max_message_mib", None)  # it had no effect
     algorithm = given.get("algorithm")
     if isinstance(algorithm, dict) and algorithm.pop("auto_version", None) == 1:
@@ -98,11 +94,19 @@ def migrate_given(values: Mapping[str, Any]) -> dict[str, Any]:
     return given
 
 
-def _with_order(task: Any) -> Any:
-    """Up to 0.2.0, streamed data had no setting `order`, and was read sequentially."""
-    data = task.get("data") if isinstance(task, Mapping) else None
-    is_ours = isinstance(data, Mapping) and str(data.get(TARGET)).startswith(STREAMING)
-    return {**task, "data": {"order": "sequential", **data}} if data and is_ours else task
+def _of_launch(settings: dict[str, Any]) -> dict[str, Any]:
+    """Complete the groups that only a launch has."""
+    for group, absent in ABSENT_OF_LAUNCH.items():
+        if isinstance(own := settings.get(group), dict):
+            settings[group] = copy.deepcopy(absent) | own
+    for (group, name), meant in NULL_OF_LAUNCH.items():
+        if isinstance(own := settings.get(group), dict) and own.get(name) is None:
+            own[name] = copy.copy(meant)
+    # Up to 0.2.0, streamed data had no setting `order`, and was read sequentially.
+    data = settings["task"].get("data") if isinstance(settings["task"], dict) else None
+    if isinstance(data, dict) and str(data.get(TARGET)).startswith(STREAMING):
+        data.setdefault("order", "sequential")
+    return settings
 
 
 def with_todays_classes(value: Any) -> Any:

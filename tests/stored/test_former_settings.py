@@ -31,6 +31,7 @@ def test_every_former_export_in_a_stored_file_is_imported(tmp_path):
 @pytest.mark.parametrize("given", [{}, {"algorithm": THEN}])
 def test_a_run_resumes_with_the_codec_and_the_fragmenter_that_it_had(given):
     before = SyncerConfig.load({"learners": 2}).to_dict() | {"max_message_mib": None}
+    del before["format"]
     before["algorithm"] |= THEN
     algorithm = continued(before, given).algorithm
     assert isinstance(resolve("codec", algorithm.codec, CODECS), BFloat16Codec)

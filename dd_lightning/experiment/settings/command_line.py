@@ -33,7 +33,7 @@ def with_open_keys(words: Iterable[str]) -> list[str]:
     resumes = _resumes(words)  # A resume need not name the run's launcher and task again.
     for word in words:
         key, equals, value = word.partition("=")
-        if equals and key in fields_of(SyncerConfig) and key not in SHARED:
+        if equals and key in fields_of(SyncerConfig) and key not in (*SHARED, "format"):
             key = f"{GROUP}.{key}"
         word = f"{stored_key(key)}{equals}{value}"
         permissions = permissions_of(stored_key(key)) if equals else May.NOTHING

@@ -47,6 +47,7 @@ from dd_lightning.stored.settings import FORMAT
 from dd_lightning.transport.addresses import all_addresses, parse_address
 
 LEARNER_BYTES_A_PARAMETER = 12  # in a learner's checkpoint: a weight and Adam's two moments
+NEVER_S = 1e9  # in place of infinity, which is no `timedelta`
 
 
 class Evaluate(Struct, frozen=True, kw_only=True):
@@ -211,4 +212,4 @@ class Experiment(Struct, frozen=True, kw_only=True):
         every_s = self.syncer.checkpoint_every_s
         if isinstance(every_s, str):
             return automatic_interval_s(LEARNER_BYTES_A_PARAMETER * parameters)
-        return every_s
+        return min(every_s, NEVER_S)

@@ -14,15 +14,14 @@ import msgspec
 from msgspec.structs import replace
 
 from dd_lightning.errors import SettingError
-from dd_lightning.settings.fields import AtLeast1, Derived, fields_of
+from dd_lightning.settings.fields import FINITE, AtLeast1, Derived, fields_of
 from dd_lightning.settings.reading import check_keys, read_struct
 
 MIB = 2**20
 SEGMENT_BYTES = 1448  # payload of one 1500-byte packet of a TCP with timestamps
 INITIAL_WINDOW_BYTES = 10 * SEGMENT_BYTES  # RFC 6928
-LARGEST = 1e300  # as an upper bound it refuses infinity
-NotNegative = Annotated[float, msgspec.Meta(ge=0, le=LARGEST)]
-Positive = Annotated[float, msgspec.Meta(gt=0, le=LARGEST)]
+NotNegative = Annotated[float, msgspec.Meta(ge=0, le=FINITE)]
+Positive = Annotated[float, msgspec.Meta(gt=0, le=FINITE)]
 
 
 class Link(msgspec.Struct, frozen=True):

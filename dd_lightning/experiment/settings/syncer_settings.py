@@ -20,6 +20,7 @@ from dd_lightning.settings.fields import (
 )
 from dd_lightning.settings.nested import set_value, value_at
 from dd_lightning.settings.reading import check_keys, warn
+from dd_lightning.stored.settings import FORMAT
 
 GROUP = "syncer"
 MAX_STEPS = "trainer.max_steps"  # a task's length; that of a script is `syncer.max_steps`
@@ -57,8 +58,10 @@ def with_stored_keys(values: Mapping[str, Any]) -> dict[str, Any]:
     """Check the `syncer.*` keys, and return a copy with aliased values moved to their aliases."""
     result = copy.deepcopy(dict(values))
     group = result.get(GROUP)
-    if not isinstance(group, dict):
+    if group is None:
         return result
+    if not isinstance(group, dict):
+        raise refuse(GROUP, group, "a mapping of the syncer's settings", "Did you mean syncers?")
     refused = REFUSED
     if "script" not in (result.get("task") or ()):
         refused = REFUSED | {"max_steps": f"Give a task's length as {MAX_STEPS}."}
@@ -87,13 +90,15 @@ def gathered(values: Mapping[str, Any]) -> dict[str, Any]:
         if not isinstance(own := values.get(group, {}), Mapping):
             raise refuse(group, own, f"a mapping of {', '.join(names)}")
         check_keys(own, names, f"{group}.")
+    if "algorithm" not in values:
+        raise SettingError("algorithm is missing; choose one, such as algorithm=auto.")
     if "script" not in (values.get("task") or ()):
         keys["max_steps"] = MAX_STEPS
     given = {
         name: value for name, key in keys.items() if (value := value_at(values, key)) is not None
     }
     try:
-        syncer = SyncerConfig.load(given)
+        syncer = SyncerConfig.load({"format": FORMAT, **given})
     except SettingError as error:
         name, _, rest = str(error).partition(" ")
         raise SettingError(f"{keys.get(name, name)} {rest}") from error

@@ -16,6 +16,7 @@ from dd_lightning.algorithm.checks import refuse
 from dd_lightning.experiment.settings import baseline
 from dd_lightning.experiment.settings.baseline import is_data_parallel
 from dd_lightning.experiment.settings.chaos import FaultPlan
+from dd_lightning.experiment.settings.defaults import defaults_of_launch
 from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.settings.launcher import (
     LAST,
@@ -30,7 +31,7 @@ from dd_lightning.experiment.settings.site_settings import Site, sites_of
 from dd_lightning.experiment.settings.syncer_settings import with_stored_keys
 from dd_lightning.protocol.config import AUTO, STAY_UNTIL_STOPPED_S, SyncerConfig
 from dd_lightning.protocol.defaults import automatic
-from dd_lightning.settings.nested import set_value
+from dd_lightning.settings.nested import merged, set_value
 from dd_lightning.settings.reading import read_struct, warn
 from dd_lightning.stored.settings import migrate_settings
 
@@ -136,7 +137,8 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
     Raises:
         SettingError: a setting is wrong.
     """
-    values = with_stored_keys(migrate_settings(values))
+    # `config.yaml` must have every key, so that a later default does not change this run.
+    values = with_stored_keys(merged(defaults_of_launch(), migrate_settings(values)))
     if is_data_parallel(values):
         values = baseline.without_unused(values)
     trainer = values.get("trainer")

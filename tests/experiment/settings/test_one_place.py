@@ -135,3 +135,23 @@ def test_our_defaults_do_not_reach_another_hydra_program_in_the_process(tmp_path
     write(tmp_path, "algorithm/auto.yaml", {"name": "theirs"})
     with initialize_config_dir(str(tmp_path), version_base="1.3"):
         assert compose("config") == {"trainer": {"max_epochs": 3}, "algorithm": {"name": "theirs"}}
+
+
+def test_a_deleted_key_is_stored_with_its_default():
+    assert launched("~learners", "~checkpoint").values == launched().values
+
+
+@pytest.mark.parametrize(
+    ("word", "said"),
+    [
+        ("+algorithm.auto_version=2", r"algorithm\.auto_version is not a setting"),
+        ("~algorithm", "algorithm is missing"),
+        ("syncer=3", "syncer is 3; allowed: a mapping"),
+        ("checkpoint=3", "checkpoint is 3; allowed: a mapping of every_s"),
+        ("+checkpoint.kep=3", r"Did you mean checkpoint\.keep"),
+        ("timeouts.lease=inf", "allowed: seconds > 0 and finite"),
+    ],
+)
+def test_a_wrong_shape_is_refused(word, said):
+    with pytest.raises(ValueError, match=said):
+        launched(word)
