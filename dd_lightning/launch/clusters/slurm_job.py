@@ -1,7 +1,8 @@
 """The supervisor's backend inside a Slurm job. Each batch script runs it as a program:
 
-    python -m dd_lightning.launch.clusters.slurm_job FATE MAX_RESTARTS RESTART_AFTER_S COMMAND...
+    python -m dd_lightning.launch.clusters.slurm_job FATE MAX_RESTARTS RESTART_AFTER_S
 
+The command is in `DD_COMMAND`, so that whoever kills a script by its name spares the supervisor.
 A crash is started again by `srun` on the nodes that the job has. After a preemption, or before the
 time limit, the job is requeued, and this program exits with `MOVED`. Any other exit is for good.
 """
@@ -9,6 +10,7 @@ time limit, the job is requeued, and this program exits with `MOVED`. Any other 
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -99,10 +101,10 @@ def _note(ending: str) -> None:
     print(f"{time.strftime('%T')} ended with {ending}", flush=True)
 
 
-def main(fate: str, max_restarts: str, pause_s: str, *command: str) -> int:
+def main(fate: str, max_restarts: str, pause_s: str) -> int:
     """Supervise the command, and return the job's exit code."""
     restarts = Restarts("auto" if max_restarts == "auto" else int(max_restarts), float(pause_s))
-    job = SlurmJob(command, restarts, fate)
+    job = SlurmJob(shlex.split(os.environ.pop("DD_COMMAND")), restarts, fate)
     for number in (signal.SIGTERM, signal.SIGUSR2):
         signal.signal(number, lambda number, _: job.signals.add(number))
     decision = Supervisor().supervise(job, lambda: bool(job.signals))

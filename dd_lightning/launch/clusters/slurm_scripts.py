@@ -81,7 +81,7 @@ trap 'signalled=1 leaves=1; kill -USR2 $supervisor; rm -f "$DD_WARNED"
   end_step {leave_s} scancel & timers+=($!)' USR2
 trap 'kill "${{timers[@]}}" 2>/dev/null' EXIT
 trap 'signalled=1' TERM
-(trap '' TERM; exec {supervisor} {command}) &
+(trap '' TERM; DD_COMMAND=$dd_command exec {supervisor}) &
 supervisor=$! signalled=1
 while [ "$signalled" ]; do signalled=; wait $supervisor; code=$?; done  # a signal ends `wait` early
 [ -z "$leaves" ] || code=130
@@ -166,9 +166,8 @@ class BatchScripts:
         ]
         return self._script(
             HEAD,
-            shlex.join(self._processes.head),
             about="The syncer, evaluations, the report. Started again it goes on where it was.",
-            variables="export DD_JOB=$SLURM_JOB_ID",
+            variables=f"export DD_JOB=$SLURM_JOB_ID\n{_as_variable(self._processes.head)}",
             last="\n".join(["# who is left looks for a syncer in vain", *cancel]),
         )
 
@@ -180,11 +179,10 @@ class BatchScripts:
         ]
         for index, command in self._processes.syncers.items():
             ended = _quoted(code_file(self._processes.folder, syncer_role(index)))
-            lines.append(f"  {index}) dd_ended={ended} dd_syncer=({shlex.join(command)});;")
+            lines.append(f"  {index}) dd_ended={ended} {_as_variable(command)};;")
         lines += ["esac", 'mkdir -p "${dd_ended%/*}"; : > "$dd_ended"']
         return self._script(
             SHARD,
-            '"${dd_syncer[@]}"',
             about="One task of this array is one syncer. Started again it goes on where it was.",
             variables="\n".join(lines),
             last='echo $code > "$dd_ended"  # for good',
@@ -199,16 +197,16 @@ class BatchScripts:
             *(f"export {name}={_quoted(value)}" for name, value in environment.items()),
             f"touch {_quoted(self._folder / IDS / LEARNER)}-$SLURM_ARRAY_JOB_ID",
             f"mkdir -p {_quoted(ended.parent)}; : > {_quoted(ended)}",
+            _as_variable(self._processes.learner),
         ]
         return self._script(
             LEARNER,
-            shlex.join(self._processes.learner),
             about="One task of this array is one learner; `sbatch --array=7 THIS_FILE` adds one.",
             variables="\n".join(lines),
             last=f"echo $code > {_quoted(ended)}  # for good",
         )
 
-    def _script(self, part: str, command: str, **fields: str) -> str:
+    def _script(self, part: str, **fields: str) -> str:
         fate = str(self._folder / FATE_FILE)
         launcher = self._settings.launcher
         limits = (str(launcher.max_restarts), str(launcher.restart_after_s))
@@ -222,7 +220,6 @@ class BatchScripts:
             leave_s=MOST_LEAVE_S,
             returns=shlex.quote(f"sh {shlex.quote(fate)} >/dev/null"),
             setup=launcher.setup.rstrip(),
-            command=command,
             supervisor=shlex.join([sys.executable, "-m", slurm_job.__name__, fate, *limits]),
             **fields,
         )
@@ -271,6 +268,10 @@ def _least(options: Mapping[str, Any], name: str) -> int:
 
 def _joined(value: Any) -> str:
     return ",".join(map(str, value)) if isinstance(value, list) else str(value)
+
+
+def _as_variable(command: Sequence[str]) -> str:
+    return f"dd_command={shlex.quote(shlex.join(command))}"
 
 
 def _quoted(text: str | Path) -> str:
