@@ -55,10 +55,7 @@ def compose(*overrides: str, config_dir: str | os.PathLike[str] | None = None) -
     """
     if not all(isinstance(word, str) for word in overrides):
         raise SettingError("compose takes each override as a string. For a list: compose(*list).")
-    path = None if config_dir is None else Path(config_dir).expanduser().resolve()
-    if path is not None and not path.is_dir():
-        raise SettingError(f"config_dir is {str(path)!r}; allowed: a folder that exists.")
-    return composing.compose(as_settings(with_open_keys(overrides)), path)
+    return composing.compose(as_settings(with_open_keys(overrides)), config_dir)
 
 
 def launch(config: DictConfig | Mapping[str, Any], folder: str | os.PathLike[str]) -> Path:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import re
-import warnings
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
@@ -567,11 +566,6 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
                 f"{momentum} to pay off: algorithm=auto or algorithm=short_run suits it"
             )
         return said
-
-    def warn(self) -> None:
-        """Issue `cautions()` as warnings."""
-        for sentence in self.cautions():
-            warnings.warn(sentence, stacklevel=2)
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain values for `load`, which JSON, YAML and msgpack can store."""

@@ -15,7 +15,7 @@ import inspect
 import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from enum import Flag, auto
+from enum import Enum, Flag, auto
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, TypeVar, get_args, get_origin
 
@@ -52,6 +52,13 @@ OF_THE_RUN = May.RESUME | May.SEND
 OF_A_SITE = May.RESUME_SITE | May.JOIN
 OF_THE_TASK = May.JOIN | May.ADD
 STEERED = OF_THE_RUN | OF_A_SITE | OF_THE_TASK | May.STEER
+
+
+class Role(Enum):
+    """A setting without a role may change what a run learns."""
+
+    OPERATES = auto()  # Under another value, a sweep's job is the same job. Sites do not get it.
+    RECORDS = auto()  # Runs that differ only in it may be averaged.
 
 
 @dataclass(frozen=True, eq=False)

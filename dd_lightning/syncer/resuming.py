@@ -14,7 +14,6 @@ import msgspec
 
 from dd_lightning.protocol.config import AUTO, FIXED, SyncerConfig
 from dd_lightning.protocol.defaults import automatic
-from dd_lightning.stored.settings import migrate_given, migrate_settings
 from dd_lightning.syncer.opening import Past
 
 log = logging.getLogger(__name__)
@@ -22,7 +21,7 @@ log = logging.getLogger(__name__)
 
 def still_given(past: Past) -> dict[str, Any]:
     """Return the settings given to earlier starts, except those that a checkpoint fixes."""
-    given = migrate_given(past.started.settings) if past.started else {}
+    given = dict(past.started.settings) if past.started else {}
     if past.config is not None and isinstance(algorithm := given.get("algorithm"), dict):
         given["algorithm"] = {k: v for k, v in algorithm.items() if k not in (*FIXED, "preset")}
     return given
@@ -37,8 +36,6 @@ def continued(before: Mapping[str, Any], given: Mapping[str, Any]) -> SyncerConf
     Raises:
         ValueError: a setting is wrong, or may not change.
     """
-    before = migrate_settings(before)
-    given = migrate_given(given)
     values = overlay(before, given)
     ran_with = before["algorithm"]
     preset = ran_with["preset"]

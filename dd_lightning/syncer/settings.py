@@ -22,6 +22,7 @@ from dd_lightning.protocol.config import AUTO, SyncerConfig
 from dd_lightning.protocol.defaults.presets import PRESETS
 from dd_lightning.records.tape import SUMMARY, TAPE
 from dd_lightning.settings.yaml_files import parse_yaml, read_checked
+from dd_lightning.stored.settings import migrate_given
 from dd_lightning.syncer.flags import make_parser
 from dd_lightning.syncer.folder import (
     EPOCH,
@@ -156,12 +157,12 @@ def _read_settings(
     file: Path | None, overrides: list[str], before: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
     """Plain values. `before`: of the run's last start, which hold where nothing else is given."""
-    values = {} if file is None else _read(file)
+    values: Any = {} if file is None else migrate_given(_read(file))
     if isinstance(values.get("algorithm"), str):  # the same short form as on the command line
         check_choice("algorithm", values["algorithm"], PRESETS)
         values["algorithm"] = {"preset": values["algorithm"]}
     if before:
-        values = OmegaConf.merge(before, values)
+        values = OmegaConf.merge(migrate_given(before), values)
     for override in overrides:
         key, equals, value = override.partition("=")
         if not equals or not key:

@@ -22,15 +22,15 @@ def test_the_index_names_each_script_and_no_other():
 def test_the_study_of_speeds_has_valid_settings_and_measures_a_run():
     import study_speeds as study
 
+    from dd_lightning.experiment.settings.composing import compose_values
     from dd_lightning.experiment.settings.tree import check_settings
-    from dd_lightning.lab.commands.estimate import _compose
 
     short = f"{study.TASKS['digits, AdamW'][1]} trainer.max_steps=24 learners=2"
     row = study.measure(f"{study.COMMON} {short}")
     assert 0.5 < row["share"] <= 1
 
     def runs(settings):
-        check_settings(_compose(f"{study.COMMON} {settings}".split()))
+        check_settings(compose_values(f"{study.COMMON} {settings}".split()))
         return [row]
 
     assert len(study.stragglers(runs)) == 2 + 9 and len(study.borrowed(runs)) == 2 + 5

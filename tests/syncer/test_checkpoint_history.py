@@ -14,6 +14,7 @@ from dd_lightning.protocol.actions import CopyToMirror, WriteCheckpoint
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.run_state import Start
 from dd_lightning.protocol.syncer_core import SyncerCore
+from dd_lightning.stored.settings import migrate_settings
 from dd_lightning.syncer.checkpoints import CheckpointWriter
 from dd_lightning.syncer.history import CheckpointInfo, checkpoint_at, read_history, thinned
 from dd_lightning.syncer.resuming import continued
@@ -121,5 +122,6 @@ def test_a_run_of_0_2_0_keeps_its_use_of_disk_and_mirror_unless_told():
     new = ("checkpoint_history", "keep_every_tokens", "mirror_every_s")
     before = {name: value for name, value in DEFAULT.to_dict().items() if name not in new}
     del before["format"]
+    before = migrate_settings(before)
     assert [getattr(continued(before, {}), name) for name in new] == [0, None, 0]
     assert continued(before, {"checkpoint_history": 5}).checkpoint_history == 5

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 from msgspec.structs import replace
@@ -189,8 +190,7 @@ def test_a_refusal_names_setting_value_and_what_is_allowed(values, said) -> None
 )
 def test_cautions(algorithm, said) -> None:
     config = SyncerConfig.load({"algorithm": algorithm})
-    with pytest.warns(UserWarning, match=said):
-        config.warn()
+    assert any(re.search(said, sentence) for sentence in config.cautions())
 
 
 def test_defaults_give_no_caution_and_survive_a_round_trip() -> None:

@@ -19,7 +19,7 @@ from dd_lightning.experiment.settings.launcher import Launcher
 from dd_lightning.experiment.settings.learner import GROUPS, Learner
 from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.simulated import JoinLeaveSchedule, Simulate, StepTimes
-from dd_lightning.experiment.settings.site_settings import SITES
+from dd_lightning.experiment.settings.site_settings import SITES, Site, read_site
 from dd_lightning.experiment.settings.study import LOSS, StudyPlan
 from dd_lightning.experiment.settings.syncer_settings import OF_SYNCER, gathered
 from dd_lightning.experiment.settings.task import (
@@ -40,6 +40,7 @@ from dd_lightning.settings.fields import (
     May,
     Positive,
     ReadAs,
+    Role,
     fields_of,
 )
 from dd_lightning.settings.reading import check_keys, check_values
@@ -79,7 +80,7 @@ class Experiment(Struct, frozen=True, kw_only=True):
     """The number of syncers. They divide the model, and so the memory and the traffic."""
     seed: AtLeast0 = 1
     """The seed of a task's initial weights, the order of the data, and all other random choices."""
-    objective: str | list[str] = LOSS
+    objective: Annotated[str | list[str], Role.OPERATES] = LOSS
     """The measure, or list of measures, that a run returns to a sweeper such as Optuna."""
     syncer: Annotated[SyncerConfig, May.OPEN, Keys({"*": May.RESUME | May.OPEN})]
     """Give any setting of `dd-lightning syncer` here, as in `syncer.advertise=HOST`."""
@@ -87,7 +88,7 @@ class Experiment(Struct, frozen=True, kw_only=True):
     """The settings of `algorithm=data_parallel`, if that is chosen."""
     launcher: Launcher
     learner: Annotated[Learner, May.JOIN]
-    evaluate: Annotated[Evaluate, Keys({"*": May.RESUME})]
+    evaluate: Annotated[Evaluate, Keys({"*": May.RESUME}), Role.RECORDS]
     simulate: Simulate
     study: Annotated[StudyPlan, Keys({"*": May.OPEN})] = StudyPlan()
     network: Annotated[dict[str, Any], ReadAs(WanProfile)]
@@ -95,7 +96,7 @@ class Experiment(Struct, frozen=True, kw_only=True):
     # These are passed on to constructors that are not ours.
     task: Annotated[dict[str, Any], May.JOIN, KEYS_OF_TASK]
     trainer: Annotated[dict[str, Any], ReadAs(TrainerArguments), May.JOIN, KEYS_OF_TRAINER]
-    logger: dict[str, Any] | None
+    logger: Annotated[dict[str, Any] | None, Role.RECORDS]
 
     @classmethod
     def arranged(cls, values: Mapping[str, Any]) -> dict[str, Any]:
@@ -156,6 +157,11 @@ class Experiment(Struct, frozen=True, kw_only=True):
     def is_simulated(self) -> bool:
         """Whether the run is in virtual time."""
         return self.mode == "simulate"
+
+    @property
+    def sites(self) -> dict[str, Site]:
+        """The sites by their names: the planned ones, then those that were added."""
+        return {name: read_site(name, own) for name, own in (self.launcher.sites or {}).items()}
 
     @property
     def is_script(self) -> bool:

@@ -18,7 +18,9 @@ from dd_lightning.settings.fields import (
     Keys,
     May,
     Only,
+    Role,
     Seconds,
+    fields_of,
 )
 from dd_lightning.transport.addresses import PORTS_A_SYNCER
 
@@ -38,7 +40,7 @@ class Launcher(Struct, frozen=True, kw_only=True):
 
     name: Literal["local", "slurm", "ray", "sites"]
     """The launcher's name. Choose it with `launcher=local`, `slurm`, `ray` or `sites`."""
-    listen: Annotated[str, May.RESUME] = LOOPBACK
+    listen: Annotated[str, May.RESUME, Role.RECORDS] = LOOPBACK
     """The address at which the syncer listens. Port 0 takes any free port. For sites, `null` means
     `tcp://0.0.0.0:29400`, or loopback if every site has a tunnel."""
     keys: bool = False
@@ -48,29 +50,29 @@ class Launcher(Struct, frozen=True, kw_only=True):
     """The number of CPU threads of each process, as in `OMP_NUM_THREADS`."""
     step_floor_s: Seconds = 0.0
     """Learners sleep so that each step takes at least this many seconds."""
-    step_log: bool = False
+    step_log: Annotated[bool, Role.RECORDS] = False
     """Whether each learner writes the duration of every step to `steps.csv`."""
     max_restarts: Annotated[AtLeast0 | Literal["auto"], OF_THE_RUN] = "auto"
     """How often a crashed process is restarted. On one machine, `auto` means never, or 20 times if
     `chaos` kills processes. Elsewhere it means until the process is in a crash loop."""
     restart_after_s: Annotated[Seconds, OF_THE_RUN] = 1.0
     """A crashed process is restarted after this many seconds."""
-    resume: str | None = None
+    resume: Annotated[str | None, Role.OPERATES] = None
     """Set this to `last`, or to a distributed checkpoint's id, to continue the run in
     `hydra.run.dir`."""
-    mirror: Annotated[str | None, May.RESUME] = None
+    mirror: Annotated[str | None, May.RESUME, Role.OPERATES] = None
     """The syncer copies its checkpoints to this folder or fsspec URL."""
-    recovery_key: Annotated[str | None, May.RESUME] = None
+    recovery_key: Annotated[str | None, May.RESUME, Role.OPERATES] = None
     """The path of your copy of `keys/recovery.key`. With it, a new machine takes the run over from
     the mirror."""
-    metrics: Annotated[str | None, May.RESUME] = None
+    metrics: Annotated[str | None, May.RESUME, Role.OPERATES] = None
     """The syncer serves Prometheus' `/metrics` and `/healthz` at this `HOST:PORT`."""
     queue_s: Annotated[Seconds, ELSEWHERE, OF_THE_RUN | May.ADD] = 0.0
     """If nobody trains, the run waits this many seconds for learners that are queued or offline."""
     setup: Annotated[str, ELSEWHERE] = ""
     """Shell commands that run before SSH, Slurm or Ray start a process, for example to load
     modules."""
-    wait: Annotated[bool, Only("slurm"), May.RESUME] = True
+    wait: Annotated[bool, Only("slurm"), May.RESUME, Role.OPERATES] = True
     """With `false`, the launcher submits the jobs and exits. Repeat the command with `true` to
     watch them."""
     parameters: Annotated[AtLeast1 | None, ON_CLUSTERS, OF_A_JOB] = None
@@ -110,7 +112,7 @@ class Launcher(Struct, frozen=True, kw_only=True):
     @property
     def is_cluster(self) -> bool:
         """Whether an engine runs the syncer too, in a folder that all machines share."""
-        return self.name in ("slurm", "ray")
+        return self.name in ON_CLUSTERS.choices
 
     def __post_init__(self) -> None:
         parse_listen(self.listen, self.is_local)
@@ -132,6 +134,13 @@ class Launcher(Struct, frozen=True, kw_only=True):
         if self.resume is not None and not self.resume.isidentifier():
             allowed = "null, last, or an id that `dd-lightning checkpoint` has printed, as c1"
             raise refuse("launcher.resume", self.resume, allowed)
+
+
+AT_HOME = tuple(  # what only the syncer's machine uses, so that a site's file leaves it out
+    name
+    for name, field in fields_of(Launcher).items()
+    if field.mark(Derived) or {AT_SITES, Role.OPERATES} & {*field.marks}
+)
 
 
 def parse_listen(listen: str, is_local: bool = True) -> tuple[str, int]:

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,7 +27,6 @@ from dd_lightning.experiment.settings.launcher import (
 from dd_lightning.experiment.settings.loggers import CSV, completed
 from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.overrides import check_overrides, check_site
-from dd_lightning.experiment.settings.site_settings import Site, sites_of
 from dd_lightning.experiment.settings.syncer_settings import with_stored_keys
 from dd_lightning.protocol.config import AUTO, STAY_UNTIL_STOPPED_S, SyncerConfig
 from dd_lightning.protocol.defaults import automatic
@@ -148,8 +147,7 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
     experiment = read_struct(Experiment, values)
     launcher = experiment.launcher
     check_overrides(values, experiment.learner.overrides or {})
-    sites = sites_of(values)
-    for name, site in sites.items():
+    for name, site in experiment.sites.items():
         check_site(values, name, site)
     if launcher.is_local:
         check_port_is_free(*parse_listen(launcher.listen), experiment.syncers)
@@ -159,7 +157,7 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
     for sentence in _without_effect(experiment):
         warn(sentence)
     network, faults = _network_and_faults(experiment)
-    syncer = _for_this_run(experiment, sites.values(), network, faults)
+    syncer = _for_this_run(experiment, network, faults)
     by_size: tuple[str, ...] = ()
     if not experiment.is_script:  # `config.yaml` gets numbers, for a replay
         by_size = syncer.undecided
@@ -202,15 +200,13 @@ def _network_and_faults(experiment: Experiment) -> tuple[WanProfile, FaultPlan]:
     return network, faults
 
 
-def _for_this_run(
-    experiment: Experiment, sites: Iterable[Site], network: WanProfile, faults: FaultPlan
-) -> SyncerConfig:
+def _for_this_run(experiment: Experiment, network: WanProfile, faults: FaultPlan) -> SyncerConfig:
     """Return the syncer's settings with those that follow from the sites, network and faults."""
     syncer = experiment.syncer
     syncer.algorithm.check_names()
     planned = tuple(experiment.launcher.sites or ())[: experiment.learners]
     syncer = replace(syncer, planned=planned, proxied=network.needs_proxy or faults.needs_proxy)
-    gpus = [site.own_gpus.memory_gb for site in sites if site.own_gpus]
+    gpus = [site.own_gpus.memory_gb for site in experiment.sites.values() if site.own_gpus]
     if gpus and syncer.gpu_memory_gb is None:
         syncer = replace(syncer, gpu_memory_gb=float(min(gpus)))
     if faults.kinds and faults.settings.not_before == "first_checkpoint":  # they are planned by it

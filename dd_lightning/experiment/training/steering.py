@@ -27,11 +27,6 @@ def steered_in(values: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key in keys if (value := value_at(values, key)) is not None}
 
 
-def is_among(key: str, groups: Iterable[str]) -> bool:
-    """Return whether a dotted key is one of these, or lies below one."""
-    return any(f"{key}.".startswith(f"{group}.") for group in groups)
-
-
 def has_one_rate(values: Mapping[str, Any]) -> bool:
     """Return whether Muon's rate follows `lr`, as most tasks have it."""
     optimizer = value_at(values, OPTIMIZER)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 import math
-import os
 import shlex
 import sys
 from collections.abc import Sequence
@@ -13,7 +12,6 @@ from dataclasses import asdict
 from typing import Any
 
 from msgspec.structs import replace
-from omegaconf import open_dict
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
@@ -27,12 +25,12 @@ from dd_lightning.experiment.settings.baseline import is_data_parallel
 from dd_lightning.experiment.settings.command_line import (
     check_learners,
     check_site_keys,
-    with_open_keys,
 )
-from dd_lightning.experiment.settings.composing import compose, in_one_line
+from dd_lightning.experiment.settings.composing import (
+    compose_values,
+)
 from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.settings.network import WanProfile
-from dd_lightning.experiment.settings.site_ranks import values_of
 from dd_lightning.experiment.settings.site_settings import sites_of, with_sites
 from dd_lightning.experiment.settings.tree import NO_NETWORK, check_settings
 from dd_lightning.lab.commands.estimate_flags import make_parser
@@ -130,7 +128,8 @@ class _Question:
         if arguments.steps is not None:  # `auto` chooses by them
             values["trainer"]["max_steps"] = self._steps if self._steps > 0 else LONG_RUN_STEPS
         self._settings = settings = check_settings(values)
-        experiment, self._sites = settings.experiment, sites_of(values)
+        experiment = settings.experiment
+        self._sites = experiment.sites
         self._syncers = experiment.syncers if arguments.shards is None else arguments.shards
         self._stands_for = experiment.simulate.parameters if experiment.is_simulated else None
         given = arguments.parameters or self._stands_for or settings.launcher.parameters
@@ -372,13 +371,8 @@ def _values(arguments: argparse.Namespace) -> dict[str, Any]:
     overrides = list(arguments.overrides)
     if arguments.sites is not None:
         overrides = ["launcher=sites", sites_setting(arguments.sites), *overrides]
-    if arguments.config_dir is not None:
-        if not os.path.isdir(arguments.config_dir):
-            raise SettingError(f"--config-dir is {arguments.config_dir!r}; allowed: a folder.")
-        url = f"file://{os.path.abspath(arguments.config_dir)}"
-        overrides.append(f"hydra.searchpath=[{json.dumps(url, ensure_ascii=False)}]")
     check_site_keys(overrides)
-    values = with_sites(typed := _compose(overrides), overrides)
+    values = with_sites(typed := compose_values(overrides, arguments.config_dir), overrides)
     check_learners(typed["learners"], values["learners"], overrides)
     check_currency(typed["launcher"].get("sites"), arguments.words)
     if is_data_parallel(values):
@@ -388,7 +382,8 @@ def _values(arguments: argparse.Namespace) -> dict[str, Any]:
         )
     has_regions = any(site.region for site in sites_of(values).values())
     if has_regions and not values["network"]["links"] and "network" not in given_keys(overrides):
-        values["network"] = _compose([f"network={MEASURED_NETWORK}", *overrides])["network"]
+        measured = [f"network={MEASURED_NETWORK}", *overrides]
+        values["network"] = compose_values(measured, arguments.config_dir)["network"]
     return values
 
 
@@ -439,15 +434,6 @@ def _storage(
         "disk_bytes_per_day": 86400 / every_s * one,
         "mirror_bytes_per_day": 86400 / max(mirror_interval_s(config), every_s) * one,
     }
-
-
-def _compose(overrides: list[str]) -> dict[str, Any]:
-    config = compose(with_open_keys(overrides))
-    with open_dict(config):
-        del config["hydra"]
-    with in_one_line():
-        values: dict[str, Any] = values_of(config)
-    return values
 
 
 def _step_s(experiment: Experiment) -> float:

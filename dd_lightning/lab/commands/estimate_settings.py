@@ -18,7 +18,6 @@ from dd_lightning.experiment.settings.site_settings import (
     DATA_FILES,
     Site,
     all_faults,
-    sites_of,
 )
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.lab.commands.estimate_model import BATCH, Workloads
@@ -62,7 +61,7 @@ def left_out(keys: Iterable[str], settings: Settings, also_used: Iterable[str]) 
     unused += [key for key in events if value_at(values, key)]
     if settings.faults.kinds:
         unused.append("chaos")
-    site_overrides = {name: site.overrides for name, site in sites_of(values).items()}
+    site_overrides = {name: site.overrides for name, site in settings.experiment.sites.items()}
     data = (f"task.data.{name}" for name in (*DATA_FILES, "validation"))  # any site has some
     of_sites = (
         "learner.name",
@@ -95,7 +94,7 @@ def machines_of(settings: Settings, step_s: float, gpu_memory: float) -> list[Ma
     experiment = settings.experiment
     machines = []
     speeds = (experiment.is_simulated and experiment.simulate.speeds) or (1.0,)
-    sites = list(sites_of(values).values())
+    sites = list(experiment.sites.values())
     for index in range(experiment.learners):
         own_values = learner_values(values, str(index))
         job = settings.launcher.learner
@@ -115,7 +114,7 @@ def machines_of(settings: Settings, step_s: float, gpu_memory: float) -> list[Ma
 
 def regions_of(settings: Settings, network: WanProfile) -> tuple[str, ...]:
     """Return each learner's region: its site's own, or else the one that the network gives it."""
-    sites = sites_of(settings.values)
+    sites = settings.experiment.sites
     if not any(site.region for site in sites.values()):
         return tuple(map(network.region_of, range(settings.experiment.learners)))
     return tuple(region_of(name, site, network) for name, site in sites.items())
@@ -134,7 +133,7 @@ def candidates_of(
     Args:
         step_s, egress_price: of a site that gives none.
     """
-    sites = sites_of(settings.values)
+    sites = settings.experiment.sites
     candidates = []
     assumptions = []
     with all_faults() as noted:

@@ -6,19 +6,15 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.permissions import SETTINGS
+from dd_lightning.settings.fields import Role
 from dd_lightning.settings.nested import is_below
 from dd_lightning.settings.yaml_files import parse_yaml
 
 ARMS = ("study.arm", "study.arms")  # other settings take their values from these
-OPERATING = (
-    "launcher.resume",
-    "launcher.wait",
-    "launcher.mirror",
-    "launcher.metrics",
-    "launcher.recovery_key",
-)
+OPERATING = [key for key, field in SETTINGS.items() if Role.OPERATES in field.marks]
+RECORDING = [key for key, field in SETTINGS.items() if Role.RECORDS in field.marks]
 METHODS = ("algorithm", "method", "arm", "study.arm")  # settings whose values name a method
-RECORDING = ("logger", "evaluate", "task.data.cache_dir", "launcher.listen", "launcher.step_log")
 
 
 def name_of(override: str) -> str:
@@ -62,12 +58,14 @@ def only_draws(name: str) -> bool:
 
 def changes_job(name: str) -> bool:
     """Whether another value of the setting makes another job of a sweep."""
-    return not only_draws(name) and name not in (*OPERATING, "objective")
+    return not only_draws(name) and name not in OPERATING
 
 
 def changes_result(name: str) -> bool:
     """Whether two runs that differ in this setting must not be averaged."""
-    return changes_job(name) and not is_below(name, (*RECORDING, "study.arms"))
+    return changes_job(name) and not is_below(
+        name, (*RECORDING, "task.data.cache_dir", "study.arms")
+    )
 
 
 def short(setting: str) -> str:

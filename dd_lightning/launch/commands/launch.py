@@ -7,6 +7,7 @@ only with HYDRA_FULL_ERROR=1); 130: interrupted.
 
 from __future__ import annotations
 
+import logging
 import sys
 import warnings
 from contextlib import nullcontext
@@ -44,17 +45,21 @@ from dd_lightning.experiment.settings.command_line import (
     check_run_folder,
     with_open_keys,
 )
-from dd_lightning.experiment.settings.composing import WRONG_SETTINGS, PastHydra, errors_raised
+from dd_lightning.experiment.settings.composing import (
+    WRONG_SETTINGS,
+    PastHydra,
+    errors_raised,
+    values_of,
+)
 from dd_lightning.experiment.settings.hydra_files import (
     lazy_help_allowed,
     mask_hydra_records,
     use_our_yaml_reader,
 )
-from dd_lightning.experiment.settings.library_logs import quiet_libraries
+from dd_lightning.experiment.settings.launcher import ON_CLUSTERS
 from dd_lightning.experiment.settings.loggers import name_aim_experiment
 from dd_lightning.experiment.settings.refusals import check_flags, check_headers, one_line
-from dd_lightning.experiment.settings.site_ranks import values_of
-from dd_lightning.experiment.settings.site_settings import SITES, with_sites
+from dd_lightning.experiment.settings.site_settings import with_sites
 from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.extras import missing_extra
 from dd_lightning.lab.commands.shared_flags import as_settings
@@ -75,11 +80,14 @@ from dd_lightning.launch.sweep.whole import ends_with_sweep
 from dd_lightning.records.loggers import archive_aim_run
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.nested import value_at
 from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.supervision.processes import ChildFailed, leave_at_once
 from dd_lightning.syncer.opening import open_run
 
 DRAWS_SIMULATION = ContextVar("draws_simulation", default=True)  # its figures and its report
+# The hub's client logs every request, and the others every step of building a model.
+TALKATIVE = ("httpx", "httpx2", "open_clip", "timm")
 
 
 class RunFailed(RuntimeError):
@@ -187,6 +195,13 @@ def run_experiment(config: DictConfig) -> Any:
             raise
 
 
+def quiet_libraries() -> None:
+    """Limit `TALKATIVE` to warnings, unless the user has set their level or asked for `DEBUG`."""
+    for logger in map(logging.getLogger, TALKATIVE):
+        if logger.level == logging.NOTSET and logger.getEffectiveLevel() == logging.INFO:
+            logger.setLevel(logging.WARNING)
+
+
 def _is_given_in_epochs(values: dict[str, Any]) -> bool:
     trainer = values.get("trainer")
     if not isinstance(trainer, dict) or trainer.get("max_steps") != -1:
@@ -221,13 +236,11 @@ def _play_job(folder: Path, values: dict[str, Any]) -> Any:
         if has_begun:
             said = f"earlier start {status or 'cut short'}: anew in {folder}"
             print(said, flush=True)
-        archive_aim_run(folder, (open_run(folder).settings or values).get("logger") or {})
+        archive_aim_run(folder, _stored(folder, values).get("logger") or {})
         empty_folder(folder)
         values = values | {"launcher": values["launcher"] | {"resume": None}}
     if isinstance(mirror := values["launcher"].get("mirror"), str):
-        before = (
-            (open_run(folder).settings or values)["launcher"].get("mirror") if goes_on else None
-        )
+        before = _stored(folder, values)["launcher"].get("mirror") if goes_on else None
         mirror = job_mirror(mirror, folder, before)
         values = values | {"launcher": values["launcher"] | {"mirror": mirror}}
     return _play(folder, values)
@@ -251,7 +264,8 @@ def _play(folder: Path, values: dict[str, Any]) -> Any:
 
 def _watch(folder: Path, values: dict[str, Any]) -> Any:
     """Follow the run that an earlier launcher has left on a cluster; returns as `_conclude`."""
-    wait, stored = bool(values["launcher"].get("wait", True)), (open_run(folder).settings or values)
+    wait = bool(values["launcher"].get("wait", True))
+    stored = _stored(folder, values)
     outcome = watch_run(engine_of(stored, folder), folder, open_view(folder), wait)
     return _conclude(outcome, folder, stored)
 
@@ -280,13 +294,8 @@ def _conclude(outcome: Outcome, folder: Path, values: dict[str, Any]) -> Any:
 
 def _is_on_cluster(folder: Path, values: dict[str, Any]) -> bool:
     """Whether a cluster's engine has the run. Raises RunFailed where it does not say."""
-    values = (
-        open_run(folder).settings or values
-    )  # a run is where it was started, whatever is asked now
-    if is_data_parallel(values) or values.get("launcher", {}).get("name", "local") in (
-        "local",
-        SITES,
-    ):
+    values = _stored(folder, values)  # a run is where it was started, whatever is asked now
+    if value_at(values, "launcher.name") not in ON_CLUSTERS.choices or is_data_parallel(values):
         return False
     try:
         return bool(engine_of(values, folder).states())
@@ -297,6 +306,11 @@ def _is_on_cluster(folder: Path, values: dict[str, Any]) -> bool:
         ) from error
 
 
+def _stored(folder: Path, values: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings of the run that was started in `folder`, if one was; else `values`."""
+    return open_run(folder).settings or values
+
+
 def _new_settings(folder: Path, values: dict[str, Any]) -> Settings:
     """Check the settings of a new run, and claim its folder."""
     choices = HydraConfig.get().runtime.choices
@@ -305,7 +319,7 @@ def _new_settings(folder: Path, values: dict[str, Any]) -> Settings:
     check_study(settings.values)
     if (folder / TAPE).exists():
         allowed = "another one (hydra.run.dir, or --folder of `dd-lightning run`)"
-        if settings.experiment.mode != "simulate":  # a simulation cannot be resumed
+        if not settings.experiment.is_simulated:  # a simulation cannot be resumed
             allowed += ", or launcher.resume=last to go on with that run"
         raise SettingError(
             f"the run's folder is {str(folder)!r}, which holds a run already; allowed: {allowed}."
@@ -321,10 +335,10 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
     else:
         settings = resume_run(folder, values, HydraConfig.get().overrides.task)
     key = values["launcher"].get("recovery_key")
-    if settings.launcher.mirror is not None and settings.experiment.mode != "simulate":
+    if settings.launcher.mirror is not None and not settings.experiment.is_simulated:
         for line in provide_key(folder, settings.launcher.mirror, key):
             print(line, flush=True)
-    if not is_data_parallel(settings.values):
+    if not settings.experiment.baseline:
         for sentence in settings.syncer.cautions():
             print(f"warning: {sentence}", file=sys.stderr, flush=True)
     return settings
@@ -342,7 +356,7 @@ def _execute(settings: Settings, folder: Path) -> Outcome:
         engine = engine_of(settings.values, folder)
         submit_run(engine, settings, folder)
         return watch_run(engine, folder, view, settings.launcher.wait)
-    if settings.experiment.mode != "simulate":
+    if not settings.experiment.is_simulated:
         return run_locally(settings, folder, view)
     if HydraConfig.get().mode == RunMode.MULTIRUN:
         about_gpu = take_gpu_for_job(settings, Path(HydraConfig.get().sweep.dir), _is_worker())
@@ -357,7 +371,7 @@ def _execute(settings: Settings, folder: Path) -> Outcome:
     # sums depend on the number of threads: the same on every machine
     torch.set_num_threads(settings.launcher.threads_per_process)
     data = check_task(settings.values, settings.syncer.num_data_slots)
-    kind = DataParallelRun if is_data_parallel(settings.values) else SimulatedRun
+    kind = DataParallelRun if settings.experiment.baseline else SimulatedRun
     return kind(settings, folder, data, view, draw=DRAWS_SIMULATION.get()).execute()
 
 

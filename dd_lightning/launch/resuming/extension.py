@@ -21,14 +21,14 @@ from dd_lightning.experiment.settings.permissions import permissions_of
 from dd_lightning.experiment.settings.syncer_settings import stored_key, syncer_key
 from dd_lightning.experiment.settings.task import FILES
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.experiment.training.steering import is_among, is_steerable, of_site
+from dd_lightning.experiment.training.steering import is_steerable, of_site
 from dd_lightning.files import appearing, sync_folder, taking_turns
 from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.fields import May
 from dd_lightning.settings.masking import mask
-from dd_lightning.settings.nested import set_value, value_at
+from dd_lightning.settings.nested import is_below, set_value, value_at
 from dd_lightning.settings.yaml_files import read_stored, write_stored
 
 ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
@@ -68,7 +68,7 @@ def without_effect(
 
     def is_ignored(key: str) -> bool:
         is_taken = is_changeable(key) and not is_lost_on_script(key, stored)
-        if is_taken or is_among(key, ("launcher.resume", "hydra")):
+        if is_taken or is_below(key, ("launcher.resume", "hydra")):
             return False
         new = value_at(given, key)
         old = value_at(stored, key)

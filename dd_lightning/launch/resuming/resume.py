@@ -16,7 +16,6 @@ from dd_lightning.errors import SettingError
 from dd_lightning.experiment.run_files import claim_folder
 from dd_lightning.experiment.running.configs import make_folders
 from dd_lightning.experiment.settings.launcher import LAST
-from dd_lightning.experiment.settings.site_ranks import with_kept_ranks
 from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.lab.report.measures import check_study
 from dd_lightning.launch.resuming.extension import (
@@ -33,6 +32,7 @@ from dd_lightning.launch.resuming.resumed_changes import (
     completed,
     differences,
     record,
+    with_kept_ranks,
 )
 from dd_lightning.launch.resuming.takeover import follow_mirror
 from dd_lightning.records.tape import TAPE

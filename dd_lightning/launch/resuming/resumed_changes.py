@@ -1,6 +1,6 @@
 """Completes, checks and records the changes with which a run is resumed.
 
-`permissions.py` says which settings may change at all.
+A setting's field says whether it may change at all.
 """
 
 from __future__ import annotations
@@ -11,22 +11,18 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.algorithm.checks import refuse
-from dd_lightning.experiment.settings.site_settings import sites_of
+from dd_lightning.experiment.settings.site_settings import RANKS, SITES, sites_of
 from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
 from dd_lightning.experiment.settings.task import OPTIMIZER
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.experiment.training.steering import (
-    has_one_rate,
-    is_among,
-    is_steerable,
-    of_site,
-)
+from dd_lightning.experiment.training.steering import has_one_rate, is_steerable, of_site
 from dd_lightning.launch.resuming.extension import ENDS, is_lost_on_script
 from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records.tape import TAPE, TapeWriter, last_second
 from dd_lightning.settings.masking import mask
-from dd_lightning.settings.nested import value_at
+from dd_lightning.settings.nested import is_below, value_at
+from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.status import without_paths
 
@@ -41,7 +37,7 @@ def completed(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str
     for key in ("algorithm.merge", "algorithm.weights"):
         if new.get(key) == AUTO:
             raise refuse(key, AUTO, "a rule's name, since only a new run chooses one")
-    if any(is_among(key, (MAX_STEPS, "algorithm.merge", "algorithm.outer")) for key in new):
+    if any(is_below(key, (MAX_STEPS, "algorithm.merge", "algorithm.outer")) for key in new):
         following |= {f"algorithm.{name}": AUTO for name in _derived(stored)}
     if "launcher.queue_s" in new:
         for key in (f"timeouts.{name}" for name in ("queue", "rejoin", "finish", "resume", "stay")):
@@ -97,14 +93,14 @@ def differences(
     return {
         key: [old, new]
         for key, (old, new) in pairs.items()
-        if old != new and is_among(key, RECORDED)
+        if old != new and is_below(key, RECORDED)
     }
 
 
 def check_changed_task(settings: Settings, changed: Mapping[str, Any]) -> None:
     """Raise SettingError if the task refuses a change, before the run's files have it."""
     values = settings.values
-    sites = sites_of(settings.values)
+    sites = settings.experiment.sites
     split_keys = (of_site(key, sites) for key in changed)
     keys = [(site, key) for site, key in split_keys if is_steerable(key)]
     if not keys:
@@ -125,7 +121,7 @@ def record(folder: Path, settings: Settings, changed: Mapping[str, list[Any]]) -
         return
     step = next((saved.step for saved in read_history(folder / "syncer")), 0)
     own_settings = {
-        f"site {name}": site.overrides for name, site in sites_of(settings.values).items()
+        f"site {name}": site.overrides for name, site in settings.experiment.sites.items()
     }
     own_settings |= {
         f"learner {learner}": overrides
@@ -155,3 +151,23 @@ def _kept_muon_rates(values: Mapping[str, Any], changed: Mapping[str, Any]) -> I
             applied = sites[site].applied_to(values) if site else values
             if value_at(applied, f"{OPTIMIZER}.kind") == "muon":
                 yield f"warning: the matrices keep their rate; {muon_key} changes it"
+
+
+def with_kept_ranks(
+    run: Path, stored: Mapping[str, Any], changes: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return a resume's changes, with those that leave each site the ranks in its file.
+
+    If its file has other ranks than its `gpus` give, following those would multiply its batch.
+    """
+    kept: dict[str, Any] = {}
+    for name, site in sites_of(stored).items():
+        file = run / SITES / f"{name}.site"
+        prefix = f"launcher.sites.{name}.learner."
+        is_changed = any(prefix + key in changes for key in RANKS)
+        if not site.gpus or "devices" in site.learner or is_changed or not file.is_file():
+            continue
+        before = read_stored(file)["settings"]["learner"]
+        now = site.applied_to(stored)["learner"]
+        kept |= {prefix + key: before[key] for key in RANKS if before[key] != now[key]}
+    return kept | dict(changes)

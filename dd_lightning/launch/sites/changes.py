@@ -18,11 +18,11 @@ from dd_lightning.experiment.settings.permissions import permissions_of
 from dd_lightning.experiment.settings.site_settings import OVERRIDABLE, read_site, sites_of
 from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
 from dd_lightning.experiment.settings.task import FILES
-from dd_lightning.experiment.training.steering import is_among, of_site
+from dd_lightning.experiment.training.steering import of_site
 from dd_lightning.launch.sites.site_file import FOLDER, SiteFile, settings_of_site, with_site
 from dd_lightning.records.site_reports import CHANGES
 from dd_lightning.settings.fields import May
-from dd_lightning.settings.nested import set_value, value_at
+from dd_lightning.settings.nested import is_below, set_value, value_at
 from dd_lightning.transport.keys import make_private_folder
 
 ARGUMENTS = "task.arguments"
@@ -79,7 +79,7 @@ def current_settings(file: SiteFile, changes: Mapping[str, Any]) -> dict[str, An
 
 def _is_of_run(key: str) -> bool:
     """Return whether all sites read this setting alike. It needs no restart of their learners."""
-    return May.SEND in permissions_of(key) and not is_among(key, OVERRIDABLE)
+    return May.SEND in permissions_of(key) and not is_below(key, OVERRIDABLE)
 
 
 def _is_harmless(key: str, old: Any, new: Any) -> bool:

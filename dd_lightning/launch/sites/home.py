@@ -59,7 +59,7 @@ STOP_S = 30.0  # for the sites that SSH has started to leave, once the run is ov
 def run_at_sites(settings: Settings, folder: Path, view: View) -> Outcome:
     """Carry out a run whose learners are sites."""
     command = settings.launcher.ssh_command
-    uses_ssh = any(site.ssh for site in sites_of(settings.values).values())
+    uses_ssh = any(site.ssh for site in settings.experiment.sites.values())
     if uses_ssh and not shutil.which("".join(shlex.split(command)[:1])):
         raise refuse("launcher.ssh_command", command, "OpenSSH's client", "Install it.")
     return HomePlace(settings, folder, view.say).run(view)

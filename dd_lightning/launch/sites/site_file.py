@@ -14,6 +14,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.experiment.run_files import KEYS
 from dd_lightning.experiment.running.configs import make_folders
 from dd_lightning.experiment.settings.experiment import Experiment
+from dd_lightning.experiment.settings.launcher import AT_HOME
 from dd_lightning.experiment.settings.overrides import check_site
 from dd_lightning.experiment.settings.permissions import keys_with, permissions_of
 from dd_lightning.experiment.settings.site_settings import (
@@ -186,9 +187,7 @@ def settings_of_site(values: Mapping[str, Any], name: str) -> dict[str, Any]:
     """Return a site's settings. They omit the other sites, and what only the syncer's side uses."""
     launcher = values["launcher"]
     loggers = values["logger"] or {}
-    at_home = ("sites", "address", "ssh_command", "resume", "mirror", "metrics", "recovery_key")
-    noted = ("changed", "ranks", "other_syncers")
-    for_site = {key: value for key, value in launcher.items() if key not in (*at_home, *noted)}
+    for_site = {key: value for key, value in launcher.items() if key not in AT_HOME}
     settings = {
         **{key: value for key, value in values.items() if key not in ("syncer", "study")},
         "launcher": for_site | {"name": "local", "listen": LOOPBACK},

@@ -26,7 +26,7 @@ from dd_lightning.experiment.run_files import (
     check_unused,
     written_files,
 )
-from dd_lightning.experiment.settings.site_ranks import values_of
+from dd_lightning.experiment.settings.composing import values_of
 from dd_lightning.experiment.settings.site_settings import with_sites
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.files import naming_errors, taking_turns, write_atomically

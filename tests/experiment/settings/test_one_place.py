@@ -8,10 +8,8 @@ from pathlib import Path
 import pytest
 import yaml
 from hydra import compose, initialize_config_dir
-from omegaconf import OmegaConf
 
-from dd_lightning.experiment.settings import composing
-from dd_lightning.experiment.settings.command_line import with_open_keys
+from dd_lightning.experiment.settings.composing import compose_values
 from dd_lightning.experiment.settings.defaults import defaults_of_launch
 from dd_lightning.experiment.settings.permissions import SETTINGS
 from dd_lightning.experiment.settings.site_settings import Site
@@ -34,10 +32,8 @@ from pathlib import Path
 
 import pytest
 from configuration_reference import configuration_reference
-from omegaconf import OmegaConf
 
-from dd_lightning.experiment.settings.command_line import with_open_keys
-from dd_lightning.experiment.settings.composing import compose
+from dd_lightning.experiment.settings.composing import compose_values
 from dd_lightning.experiment.settings.permissions import permissions_of
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.settings.fields import May
@@ -45,9 +41,7 @@ from dd_lightning.syncer.flags import make_parser
 
 
 def launched(*words):
-    config = compose(with_open_keys(words))
-    keys = [key for key in config if key != "hydra"]
-    return check_settings(OmegaConf.to_container(OmegaConf.masked_copy(config, keys), resolve=True))
+    return check_settings(compose_values(words))
 
 
 assert launched().values["checkpoint"]["patience"] == launched().syncer.patience == 7
@@ -63,9 +57,7 @@ assert "patience=7" in make_parser().format_help()
 
 
 def launched(*words, config_dir=None):
-    config = composing.compose(with_open_keys(words), config_dir)
-    keys = [key for key in config if key != "hydra"]
-    return check_settings(OmegaConf.to_container(OmegaConf.masked_copy(config, keys), resolve=True))
+    return check_settings(compose_values(words, config_dir))
 
 
 def write(folder, name, values):

@@ -5,10 +5,11 @@ import yaml
 from hydra import compose, initialize_config_module
 
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.settings.site_ranks import values_of, with_kept_ranks
+from dd_lightning.experiment.settings.composing import values_of
 from dd_lightning.experiment.settings.site_settings import with_ranks, with_sites
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.launch.resuming.extension import with_changes
+from dd_lightning.launch.resuming.resumed_changes import with_kept_ranks
 from dd_lightning.launch.sites.site_file import settings_of_site, site_path
 
 pytestmark = pytest.mark.unit

@@ -21,7 +21,7 @@ from dd_lightning.experiment.settings.site_settings import OVERRIDABLE, Site, pa
 from dd_lightning.experiment.settings.syncer_settings import syncer_key
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.learner import train
-from dd_lightning.experiment.training.steering import STEERABLE, is_among
+from dd_lightning.experiment.training.steering import STEERABLE
 from dd_lightning.experiment.training.task import build_data
 from dd_lightning.launch.commands import launch
 from dd_lightning.launch.jobs.learner_command import learner_command
@@ -41,6 +41,7 @@ from dd_lightning.launch.sites.ssh import ATTACH
 from dd_lightning.learner.learner import Learner
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.settings.fields import May
+from dd_lightning.settings.nested import is_below
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.syncer.settings import load_config
 from dd_lightning.transport.addresses import locate
@@ -86,7 +87,7 @@ def test_every_accepted_setting_has_a_case():
     cases = [*ARGUMENTS, *HOME, *SYNCER, *JOBS, *(f"launcher.learner.{one}" for one in JOB_OPTIONS)]
     cases += [*FROZEN, *STEERABLE, *OTHER_SYNCERS]
     changeable = [key for key in keys_with(May.RESUME) if syncer_key(key) is None]
-    others = [key for key in changeable if not any(is_among(one, [key]) for one in cases)]
+    others = [key for key in changeable if not any(is_below(one, [key]) for one in cases)]
     # test_takeover.py uses the first, and the evaluator reads the others from config.yaml.
     assert [key for key in others if not key.startswith("evaluate.")] == ["launcher.recovery_key"]
     refused = {*OF_A_PLAN, "ssh"}
