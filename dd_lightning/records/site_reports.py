@@ -75,6 +75,7 @@ class SiteReports:
         self._set_problem = set_problem
         self._warned: dict[str, set[str]] = defaultdict(set)
         self._files: dict[str, set[str]] = defaultdict(set)
+        self._unstored: dict[Path, Callable[[Path], None]] = {}
         self._listings: dict[str, tuple[str, list[tuple[int, int]]]] = {}
 
     def take(self, site: str, body: Mapping[str, Any]) -> dict[str, Any]:
@@ -98,17 +99,28 @@ class SiteReports:
         problem = report.problem and f"site {site}: {_printable(report.problem)}"
         self._set_problem(f"site {site} {report.rank}", problem)
         folder = self._run / "learners" / site
-        folder.mkdir(parents=True, exist_ok=True)
         for name, account in accounts.items():
-            account.write(folder / name)
+            self._unstored[folder / name] = account.write
             self._compare(site, report.dataset, account)
         reason = _printable(report.reason)
         state = msgspec.structs.replace(report, accounts={}, warnings=(), logged=(), reason=reason)
+        file = folder / STATES.replace("*", str(report.rank))
         # The syncer's server must not wait for the disk, and the site reports again.
-        write_json(folder / STATES.replace("*", str(report.rank)), state, fsync=False)
+        self._unstored[file] = lambda path: write_json(path, state, fsync=False)
+        self.store(folder)
         changes = self._run / CHANGES.format(site)
         fix = "A resume of the run writes it again."
         return {"changes": read_json(changes, dict, fix) if changes.exists() else {}}
+
+    def store(self, folder: Path | None = None) -> None:
+        """Write the files that are still to be written, or those of one site. Raises OSError.
+
+        A full disk may refuse a site's last report, and the launcher waits for that one.
+        """
+        for path in [path for path in self._unstored if folder in (None, path.parent)]:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            self._unstored[path](path)
+            del self._unstored[path]
 
     def _warn_once(self, site: str, text: str) -> None:
         if _is_news(self._warned[site], text):

@@ -36,6 +36,8 @@ class SiteNews:
 
     def look(self, allowed: set[str] | None, now: float) -> None:
         """Take the learners on the allow-list, if the run has one, and the launcher's word."""
+        with contextlib.suppress(OSError):  # the disk is still full
+            self.reports.store()
         if allowed is None:
             return
         run = self._run

@@ -5,7 +5,10 @@ import pytest
 
 from dd_lightning.launch.sites.uplink import Uplink
 from dd_lightning.protocol.sites.site_states import CRASHED, QUEUED
-from dd_lightning.records.site_reports import SiteReport, SiteReports
+from dd_lightning.records.site_reports import SiteReport, SiteReports, final_report
+from dd_lightning.syncer.site_news import SiteNews
+from tests.file_limits import limiter
+from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit
 
@@ -32,3 +35,20 @@ def test_the_syncer_shows_each_text_in_its_own_place(tmp_path, bodies):
     assert warnings == ["site a: warned"]
     assert notes == ["site a has logged: quoted"]
     assert reasons == [("a", QUEUED, "pending"), ("a", CRASHED, "out of memory")]
+
+
+@pytest.fixture
+def limit(request):
+    return limiter(request)
+
+
+def test_a_last_report_that_the_disk_has_refused_is_stored_once_there_is_room(tmp_path, limit):
+    news = SiteNews(ScriptedCore(1).core.run, tmp_path)
+    limit(0)
+    with pytest.raises(OSError):
+        news.reports.take("a", {"exit_code": 0})
+    news.look(None, 0.0)
+    limit(None)
+    assert final_report(tmp_path, "a") is None
+    news.look(None, 0.0)
+    assert final_report(tmp_path, "a").exit_code == 0
