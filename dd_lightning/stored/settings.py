@@ -95,7 +95,8 @@ def migrate_given(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _of_launch(settings: dict[str, Any]) -> dict[str, Any]:
-    """Complete the groups that only a launch has."""
+    """Complete the settings that only a launch has."""
+    settings.setdefault("merge_threads", 1)
     for group, absent in ABSENT_OF_LAUNCH.items():
         if isinstance(own := settings.get(group), dict):
             settings[group] = copy.deepcopy(absent) | own

@@ -255,8 +255,9 @@ def test_a_site_file_opens_with_all_its_fields(release):
         for name, explicit in (("merge", "adaptive"), ("apply", "mix")):
             if settings["algorithm"][name] == "auto":
                 settings["algorithm"][name] = explicit
-    assert settings["checkpoint"].pop("history") is None  # and so has what `null` meant
-    assert settings["network"].pop("learner_regions") is None
+    for group, name, meant in (("checkpoint", "history", 12), ("network", "learner_regions", [])):
+        if settings[group][name] is None:  # and so has what `null` meant
+            settings[group][name] = meant
     assert within(then, now) and file.experiment.trainer["max_steps"] == STEPS
     del now["settings"]["algorithm"]["sync_every"]
     assert not within(then, now), "a lost field must be noticed"

@@ -41,7 +41,7 @@ def test_both_files_of_a_run_agree_once_they_are_migrated(release):
     assert launch["format"] == syncer["format"] == FORMAT
     assert migrate_settings(launch) == launch and migrate_settings(syncer) == syncer
     of_launch, own = read_struct(Experiment, launch).syncer, SyncerConfig.load(syncer)
-    for name in ("algorithm", "checkpoint_history", "mirror_every_s"):
+    for name in ("algorithm", "checkpoint_history", "mirror_every_s", "merge_threads"):
         assert getattr(of_launch, name) == getattr(own, name)
 
 
