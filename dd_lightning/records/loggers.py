@@ -422,8 +422,8 @@ class AimWriter:
         self.key: str = run.hash
         self._noted: dict[tuple[str, int], None] = {}  # kind and step of texts
         self._config, self._folder = info.config, info.folder
-        # A run that 0.3 or earlier began goes on with its own axes and contexts.
-        self._is_older = "axis" not in run.get("run", {"axis": RUN_STEP})
+        # An Aim run goes on with the axes and contexts with which it has begun.
+        self._has_axis = "axis" in run.get("run", {"axis": RUN_STEP})
         run.name = info.name
         choices = info.settings.get(CHOICES) or {}
         if choices:
@@ -436,7 +436,7 @@ class AimWriter:
         for name, values in (("config", info.config), ("hparams", info.hparams)):
             if values:
                 run[name] = dict(values)
-        axis = {} if self._is_older else {"axis": RUN_STEP}
+        axis = {"axis": RUN_STEP} if self._has_axis else {}
         run["run"] = {"id": info.run_id, "folder": info.folder.name, **axis}
         folder = info.folder.resolve()
         run[SWEEP] = sweep = hashlib.sha256(os.fsencode(folder.parent)).hexdigest()[:12]
@@ -478,7 +478,7 @@ class AimWriter:
     def write_points(self, points: Sequence[Point], at_s: float) -> None:
         for point in points:
             context, step = dict(point.context), point.step
-            if not self._is_older:
+            if self._has_axis:
                 step = point.run_step
                 if site := site_of(self._config, str(context.get("learner"))):
                     context["site"] = site

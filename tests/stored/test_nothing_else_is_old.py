@@ -12,7 +12,7 @@ OLD = re.compile(
     rf"(?<![\w.=-])0\.\d\.0\b(?!\.\d)|{OF_A_RELEASE}"
     r"|(?:earlier|older|former) (?:release|format|tape|version of dd)"
     r"|(?:before|from|until|since) (?:checkpoint )?(?:format|schema|protocol) \d"
-    r"|before version \d|absent in older",
+    r"|before version \d|absent in older|0\.\d (?:or|and) earlier",
     re.IGNORECASE,
 )
 ALLOWED = {"dd_lightning/version.py", "tasks/vision/openmoji.py"}  # the second pins a package
