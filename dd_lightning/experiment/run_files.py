@@ -14,11 +14,9 @@ from dd_lightning.errors import SettingError, some_names
 from dd_lightning.files import PARTIAL, naming_errors, write_atomically
 from dd_lightning.host.users import make_own_folder
 from dd_lightning.records.tape import PAGE, TAPE
+from dd_lightning.syncer.folder import CONFIG, SYNCER_CONFIG
 
-CONFIG = "config.yaml"  # the settings of the whole run, resolved
-SYNCER_CONFIG = "syncer.yaml"  # what the syncers are started with
 KEYS = "keys"  # a folder
-CUTS = "cuts"  # the folder of consistent cuts, the syncer's and each learner's
 JOB = "job.json"  # in the folder of a run: what the launcher records of a job of a sweep
 SPANS = "virtual_steps.csv"  # in a simulated learner's folder, if launcher.step_log is true
 FIGURE_TITLES = {  # by the names of their files, in the order of the report
@@ -54,7 +52,6 @@ WRITTEN = (
     *(CONFIG, SYNCER_CONFIG, "proxy.json", "code.json", "data_account*.json"),
     *("faults.jsonl", "evaluations.jsonl", "summary.json"),
     *("prepare.log", "proxy.log", "evaluator.log", "syncer.log", f"syncer-{_N}.log"),
-    ".changed",
     *(TAPE, f"{TAPE}.{_N}.old"),
     f"{TAPE}*.parts/*.jsonl.gz",
     f"shard-*-of-*/{TAPE}",

@@ -24,7 +24,7 @@ from dd_lightning.host.locks import try_lock
 CONFIG = "config.yaml"  # the settings of a launched run, resolved
 SYNCER_CONFIG = "syncer.yaml"  # what its syncers are started with
 STARTED, LOCK, EPOCH = "started", "lock", "epoch"
-CUTS = "cuts"
+CUTS = "cuts"  # the folder of consistent cuts, the syncer's and each learner's
 CUT_NAME = re.compile(r"c(\d+)\.(?:ckpt|json)")
 _NAME = re.compile(r"step-(\d+)-(\d+)\.ckpt")
 

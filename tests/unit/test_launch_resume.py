@@ -13,6 +13,7 @@ from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.evaluator import newest_evaluated
 from dd_lightning.launch.resuming.extension import changes_in, store_changes, without_effect
 from dd_lightning.launch.resuming.resume import put_aside, read_run
+from dd_lightning.settings.yaml_files import read_stored
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit
@@ -114,3 +115,16 @@ def test_a_resume_takes_new_addresses():
     changes = changes_in(words, resolved(*with_open_keys(words)))
     assert [f"{key}={value}" for key, value in changes.items()] == words[1:]
     assert without_effect(words) == []
+
+
+@pytest.mark.parametrize("parameters", [10**6, 8 * 10**9])
+def test_the_syncers_settings_follow_from_the_runs_alone(tmp_path, parameters):
+    write_configs(
+        check_settings(resolved("trainer.max_steps=4000")).for_model(parameters), tmp_path
+    )
+    (tmp_path / "tape.jsonl").touch()
+    before = read_stored(tmp_path / "syncer.yaml")
+    (tmp_path / "syncer.yaml").write_text("left by a resume that was killed")
+    store_changes(check_settings(read_run(tmp_path, "last")), tmp_path, {})
+    assert read_stored(tmp_path / "syncer.yaml") == before
+    assert bool(before["undecided"]) == (parameters > 10**9)

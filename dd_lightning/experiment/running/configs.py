@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dd_lightning.experiment.run_files import CONFIG, KEYS, SYNCER_CONFIG
+from dd_lightning.experiment.run_files import KEYS
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.files import taking_turns
 from dd_lightning.host.users import make_own_folder
 from dd_lightning.settings.yaml_files import write_stored
+from dd_lightning.syncer.folder import CONFIG, SYNCER_CONFIG
 from dd_lightning.transport.addresses import part_folder
 from dd_lightning.transport.keys import OPERATOR, SYNCER_FILE, new_keys
 

@@ -12,13 +12,12 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.records.loggers import close_logs, follow_tape
 from dd_lightning.records.running_summary import read_record, read_results, summary_of
 from dd_lightning.records.summary import write_summary
 from dd_lightning.records.tape import FIGURES, SUMMARY, TAPE, TapeWriter
 from dd_lightning.settings.yaml_files import read_stored
-from dd_lightning.syncer.folder import read_started
+from dd_lightning.syncer.folder import CONFIG, read_started
 from dd_lightning.syncer.status import without_paths
 
 log = logging.getLogger(__name__)

@@ -20,7 +20,6 @@ from rich.console import Console
 from rich.live import Live
 
 from dd_lightning.errors import some_names
-from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.records.live import LINE_WIDTH, plain_line, render, split_learner
 from dd_lightning.records.loggers import STATES
 from dd_lightning.records.overview import TimeLeft, overview
@@ -31,6 +30,7 @@ from dd_lightning.records.tape import EVALUATIONS, PAGE, SUMMARY, TAPE, read_eva
 from dd_lightning.records.tape_parts import NewRows, uncompressed
 from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.settings.yaml_files import read_stored
+from dd_lightning.syncer.folder import CONFIG
 
 TOLD = (b'{"event":"note"', b'{"event":"warning"')  # lines of the tape, as they begin
 ALL_REDUCE = (b'{"event":"all_reduce"',)

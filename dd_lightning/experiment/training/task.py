@@ -30,7 +30,6 @@ from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.commands.export_sources import read_weights
 from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
-from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.experiment.settings.baseline import is_data_parallel
 from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.settings.learner import GROUPS, data_files, data_share, learner_values
@@ -53,7 +52,7 @@ from dd_lightning.settings.masking import mask_output
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.stored.checkpoint import STATE_KEY
-from dd_lightning.syncer.folder import list_checkpoints
+from dd_lightning.syncer.folder import CONFIG, list_checkpoints
 from dd_lightning.syncer.opening import open_run
 from dd_lightning.theta import (
     SyncerCheckpoint,

@@ -53,11 +53,11 @@ from dd_lightning.lab.report.style import LINES
 from dd_lightning.records.quality import own_metric
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask
-from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.stored.job_mark import read_job
+from dd_lightning.syncer.folder import CONFIG
+from dd_lightning.syncer.opening import open_run
 
 OVERRIDES = Path(".hydra") / "overrides.yaml"  # what Hydra records of a job
-CONFIG = "config.yaml"
 MOST_MOVED = 3  # settings that get a column because they followed a swept one
 ALWAYS_MEASURED = ("initial_loss", LOSS, "training_seconds", *COSTS, *TOKENS, *HAPPENED)
 METHOD_LABELS = {  # unless `study.labels` has others
@@ -333,7 +333,7 @@ def _read_run(folder: Path) -> StudyRun:
             f"{folder} holds no {OVERRIDES}: what was swept is not known. Give the folder of a "
             "multirun of `dd-lightning launch`."
         )
-    return StudyRun.read(folder, read_stored(folder / CONFIG), given=given_values(lines))
+    return StudyRun.read(folder, open_run(folder).settings, given=given_values(lines))
 
 
 def recorded_overrides(folder: Path) -> list[str] | None:

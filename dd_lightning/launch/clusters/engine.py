@@ -10,10 +10,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from dd_lightning.experiment.run_files import CONFIG, KEYS
+from dd_lightning.experiment.run_files import KEYS
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.launch.jobs.learner_command import learner_command, learner_identity
 from dd_lightning.launch.jobs.syncers import syncer_arguments
+from dd_lightning.syncer.folder import CONFIG
 from dd_lightning.transport.keys import LEARNER
 
 ASK_S = 2.0  # the shortest pause between two questions to an engine

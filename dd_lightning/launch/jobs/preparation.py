@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.early import (
@@ -20,6 +19,7 @@ from dd_lightning.experiment.training.early import (
 from dd_lightning.supervision.forks import PYTHON, ForkServer
 from dd_lightning.supervision.logs import DataProgress
 from dd_lightning.supervision.processes import Child, ChildFailed, scrubbed_environment
+from dd_lightning.syncer.folder import CONFIG
 
 PREPARE = "prepare"  # the name of these processes and of their log
 TASK = "dd_lightning.experiment.training.task"

@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.experiment.run_files import CONFIG, CUTS, KEYS
+from dd_lightning.experiment.run_files import KEYS
 from dd_lightning.experiment.running.roles import (
     EVALUATOR,
     LEARNER_PREFIX,
@@ -44,7 +44,7 @@ from dd_lightning.protocol.config import AUTO
 from dd_lightning.supervision.forks import PYTHON, ForkServer
 from dd_lightning.supervision.patience import AT_START_BYTES, Patience
 from dd_lightning.supervision.processes import Child, ChildFailed, Process, scrubbed_environment
-from dd_lightning.syncer.folder import newest_checkpoint
+from dd_lightning.syncer.folder import CONFIG, CUTS, newest_checkpoint
 from dd_lightning.transport.addresses import Address, held_pair
 from dd_lightning.transport.keys import (
     LEARNER,

@@ -10,10 +10,10 @@ import contextlib
 import json
 from pathlib import Path
 
-from dd_lightning.experiment.run_files import KEYS, SYNCER_CONFIG
+from dd_lightning.experiment.run_files import KEYS
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.protocol.saving.checkpoint_interval import DISK_RATE
-from dd_lightning.syncer.folder import list_checkpoints
+from dd_lightning.syncer.folder import SYNCER_CONFIG, list_checkpoints
 from dd_lightning.transport.addresses import PORTS_A_SYNCER, parts_in, with_later_port
 from dd_lightning.transport.keys import ALLOWED_FILE, SYNCER_FILE
 

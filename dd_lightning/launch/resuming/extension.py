@@ -7,7 +7,6 @@ run's own `config.yaml`, whatever today's defaults are. `permissions.py` says wh
 
 from __future__ import annotations
 
-import contextlib
 import copy
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -16,23 +15,24 @@ from typing import Any
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.run_files import CONFIG, SYNCER_CONFIG
 from dd_lightning.experiment.settings.permissions import permissions_of
-from dd_lightning.experiment.settings.syncer_settings import stored_key, syncer_key
+from dd_lightning.experiment.settings.syncer_settings import stored_key
 from dd_lightning.experiment.settings.task import FILES
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.steering import is_steerable, of_site
-from dd_lightning.files import appearing, sync_folder, taking_turns
+from dd_lightning.files import taking_turns
 from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.fields import May
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.nested import is_below, set_value, value_at
-from dd_lightning.settings.yaml_files import read_stored, write_stored
+from dd_lightning.settings.yaml_files import write_stored
+from dd_lightning.syncer.folder import CONFIG, SYNCER_CONFIG
+from dd_lightning.syncer.opening import open_run
 
 ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
-CHANGED = ".changed"  # a folder of the run, for as long as `take_changes` has work
+AUTOMATIC = tuple(f"algorithm.{name}" for name in automatic.NAMES)
 
 
 def changes_in(overrides: Iterable[str], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -152,46 +152,22 @@ def with_changes(
 
 
 def store_changes(settings: Settings, folder: Path, changes: Mapping[str, Any]) -> None:
-    """Write the checked changes into the run's files, and delete its outdated summary."""
-    (folder / SUMMARY).unlink(missing_ok=True)  # it is made anew from the tape
-    if not changes:
-        return
-    with taking_turns(folder / CONFIG):
-        # Only what changes is written: a run keeps the defaults with which it began.
-        syncer = read_stored(folder / SYNCER_CONFIG)
-        checked = settings.syncer.to_dict()
-        for key in ("timeouts.rejoin", *filter(None, map(syncer_key, changes))):
-            set_value(syncer, key, value_at(checked, key))  # `rejoin` follows the restarts
-        # what is `auto` again stays open if the syncer is to choose it
-        before = syncer.get("undecided", ())
-        now = settings.syncer.undecided
-        syncer["undecided"] = [
-            name
-            for name in automatic.NAMES
-            if name in (now if f"algorithm.{name}" in changes else before)
-        ]
-        config = with_changes(read_stored(folder / CONFIG), changes, may_shorten=True)
-        for key in changes.keys() & {f"algorithm.{name}" for name in automatic.OUTER}:
-            set_value(config, key, value_at(settings.values, key))
-        with appearing(folder / CHANGED) as both:
-            both.mkdir(mode=0o700)
-            for name, values in ((SYNCER_CONFIG, syncer), (CONFIG, config)):
-                write_stored(both / name, values)
-    take_changes(folder)
+    """Write the checked changes into the run's files, and delete its outdated summary.
 
-
-def take_changes(folder: Path) -> None:
-    """Put the changed settings in place, also those of a resume that was killed while it did so.
-
-    The run's two files of settings must change together, so they first appear in one folder.
+    They count once `config.yaml` has them. Every resume derives `syncer.yaml` from that anew, so
+    one that is killed between the two files leaves nothing to mend.
     """
-    if (folder / CHANGED).is_dir():
-        with taking_turns(folder / CONFIG):
-            for file in (folder / CHANGED).glob("*.yaml"):
-                file.replace(folder / file.name)
-            sync_folder(folder)
-            with contextlib.suppress(FileNotFoundError):
-                (folder / CHANGED).rmdir()
+    (folder / SUMMARY).unlink(missing_ok=True)  # it is made anew from the tape
+    with taking_turns(folder / CONFIG):
+        stored = open_run(folder).settings
+        if any(value_at(stored, key) == AUTO for key in AUTOMATIC):
+            settings = settings.for_model(0)  # what the syncer has chosen stays its choice
+        if changes:
+            config = with_changes(stored, changes, may_shorten=True)
+            for key in changes.keys() & AUTOMATIC:
+                set_value(config, key, value_at(settings.values, key))
+            write_stored(folder / CONFIG, config)
+        write_stored(folder / SYNCER_CONFIG, settings.syncer.to_dict())
 
 
 def _keys_of(override: str) -> Iterator[str]:
@@ -210,7 +186,7 @@ def _keys_of(override: str) -> Iterator[str]:
 
 def _is_decided(key: str, value: Any) -> bool:
     """Return whether this is an `auto` for which the run chose a value when it began."""
-    return value == AUTO and key.removeprefix("algorithm.") in automatic.NAMES
+    return value == AUTO and key in AUTOMATIC
 
 
 def _choice(value: Any) -> Any:

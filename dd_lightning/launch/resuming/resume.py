@@ -23,7 +23,6 @@ from dd_lightning.launch.resuming.extension import (
     is_extended,
     refuse_unknown,
     store_changes,
-    take_changes,
     with_changes,
     without_effect,
 )
@@ -56,7 +55,6 @@ def resume_run(folder: Path, given: Mapping[str, Any], overrides: Sequence[str])
         OutageError: its syncer is running, or its mirror is needed and does not answer.
     """
     changes = changes_in(overrides, given)
-    take_changes(folder)
     _catch_up(folder, given["launcher"], changes)
     run = open_run(folder)
     mask_output(run.settings)

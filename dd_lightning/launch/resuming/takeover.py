@@ -13,13 +13,12 @@ import yaml
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import OutageError, SettingError
-from dd_lightning.experiment.run_files import CONFIG, SYNCER_CONFIG
 from dd_lightning.experiment.running.configs import make_folders
 from dd_lightning.files import local_path, write_atomically
 from dd_lightning.records.tape import SUMMARY
 from dd_lightning.settings.masking import bare_url
 from dd_lightning.settings.overrides import setting_as_typed
-from dd_lightning.syncer.folder import RunLock
+from dd_lightning.syncer.folder import CONFIG, SYNCER_CONFIG, RunLock
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror_seal import (
     RECOVERY_KEY,

@@ -16,7 +16,7 @@ from typing import Any
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import ExitCode, SettingError
-from dd_lightning.experiment.run_files import CONFIG, KEYS
+from dd_lightning.experiment.run_files import KEYS
 from dd_lightning.experiment.running.course import Outcome
 from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.overrides import check_site
@@ -43,6 +43,7 @@ from dd_lightning.scheduler import is_started_again
 from dd_lightning.settings.masking import mask_text
 from dd_lightning.settings.yaml_files import read_stored, write_stored
 from dd_lightning.supervision.restarts import IN_ORDER
+from dd_lightning.syncer.folder import CONFIG
 from dd_lightning.syncer.opening import open_run
 from dd_lightning.transport.keys import (
     ALLOWED_FILE,

@@ -15,7 +15,6 @@ import sys
 from pathlib import Path
 
 from dd_lightning.errors import ExitCode
-from dd_lightning.experiment.run_files import CONFIG
 from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.launch.jobs.learner_command import learner_identity
@@ -27,6 +26,7 @@ from dd_lightning.launch.sites.site_file import (
 )
 from dd_lightning.scheduler import UNSENT, is_started_again
 from dd_lightning.supervision.processes import THREAD_VARIABLES
+from dd_lightning.syncer.folder import CONFIG
 
 COMMAND = (sys.executable, "-m", "dd_lightning.cli")
 STOP = "stop"  # a file in the site's folder: whoever runs the site there is to leave

@@ -15,7 +15,7 @@ from typing import Any, Literal
 import msgspec
 
 from dd_lightning.errors import ExitCode, SettingError
-from dd_lightning.experiment.run_files import KEYS, SYNCER_CONFIG
+from dd_lightning.experiment.run_files import KEYS
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.launch.sites.site_file import FOLDER, write_private
@@ -25,6 +25,7 @@ from dd_lightning.supervision.ending import MOST_LEAVE_S, end_all
 from dd_lightning.supervision.processes import Child, Process, scrubbed_environment
 from dd_lightning.supervision.restarts import HAND_BACK, RESTART, Decision, Restarts
 from dd_lightning.supervision.supervisor import Job, Supervisor
+from dd_lightning.syncer.folder import SYNCER_CONFIG
 from dd_lightning.transport.addresses import Address, Ports, is_loopback, parse_address, part_folder
 from dd_lightning.transport.keys import (
     ALLOWED_FILE,

@@ -11,11 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.run_files import (
-    CONFIG,
-    remove_empty_folders,
-    written_files,
-)
+from dd_lightning.experiment.run_files import remove_empty_folders, written_files
 from dd_lightning.lab.report.stored_settings import (
     class_name,
     labelled,
@@ -29,6 +25,7 @@ from dd_lightning.settings.masking import mask
 from dd_lightning.settings.nested import merged
 from dd_lightning.settings.yaml_files import write_stored
 from dd_lightning.stored.job_mark import other_release
+from dd_lightning.syncer.folder import CONFIG
 from dd_lightning.syncer.opening import open_run
 
 SWEPT = "DD_SWEPT"  # for the workers that play the jobs: the settings that have several values
