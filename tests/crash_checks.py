@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.records import read_tape
-from dd_lightning.syncer.folder import newest_checkpoint
+from dd_lightning.syncer.parts import newest_whole
 from dd_lightning.theta import parameters_sha256, put_together, read_checkpoint
 
 Event = dict[str, Any]
@@ -29,7 +29,7 @@ def check_run(folder: Path, fired: list[str], run: str = "run") -> list[Event]:
     check_ledger(folder, run)
     end = events[-1]
     assert (end["event"], end["status"]) == ("run_end", "finished")
-    newest = newest_checkpoint(folder / run / "syncer", verify=True)
+    newest = newest_whole(folder / run / "syncer")
     found = read_checkpoint(newest)
     assert parameters_sha256(put_together([found]).parameters) == end["parameters_sha256"]
     assert found.state["core"]["merges"] == len(merges)

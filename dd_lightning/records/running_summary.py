@@ -97,11 +97,6 @@ class RunningSummary:
         self._stopped.set()
         self._thread.join(STOP_S)
 
-    def finish(self) -> dict[str, Any]:
-        """Stop, and return the summary of the whole tape. Raises as `read_record` does."""
-        self.stop()
-        return read_results(self._run_dir).reader.summary()
-
     def _follow(self) -> None:
         follower = saved_record(self._run_dir)
         has_warned = False

@@ -111,10 +111,6 @@ class Tokens(Observer):
         again = [name for name in self._restored if name not in known]
         return [self._forgotten, *(self.ledger(name, 0) for name in again)]
 
-    def has_ledger(self, learner: str) -> bool:
-        """Whether the syncer has written that learner's."""
-        return learner in self._final
-
     def ledger(self, learner: str, processed: int) -> Ledger:
         """The learner's account; `processed` tokens are what it said itself."""
         if learner in self._final:

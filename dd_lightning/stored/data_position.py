@@ -13,6 +13,6 @@ def migrate_position(stored: Mapping[str, Any]) -> dict[str, Any]:
 
     That of another datamodule belongs to no stream, so it is not used.
     """
-    absent = {"batches": 0, "batch_size": None, "stream": {}, "workers": []}
+    absent: dict[str, Any] = {"batches": 0, "batch_size": None, "stream": {}, "workers": []}
     readers = {"shuffle_bytes": SHUFFLE_BYTES, **stored.get("readers", {})}
     return {**absent, **stored, "readers": readers}

@@ -43,6 +43,7 @@ from dd_lightning.stored.checkpoint import load_checkpoint
 from dd_lightning.syncer.folder import (
     CUT_NAME,
     CUTS,
+    LAST_CUT,
     Disk,
     cut_file,
     list_checkpoints,
@@ -54,7 +55,6 @@ from dd_lightning.syncer.history import CheckpointInfo, read_history, thinned
 from dd_lightning.theta import SyncerCheckpoint, read_checkpoint
 
 log = logging.getLogger(__name__)
-LAST_CUT = "last_cut"  # number of the last one that was asked for
 FREE_BYTES = 1 << 28  # so much of a checkpoint may be in memory twice, however small a fragment is
 MOST_TWICE = 2  # fragments of a larger model, with their optimizer's state
 _SETTING = threading.Lock()  # one of torch's, for the whole process

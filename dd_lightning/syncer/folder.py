@@ -15,7 +15,7 @@ from typing import IO, Any
 import msgspec
 
 from dd_lightning.algorithm.checks import refuse
-from dd_lightning.checksums import is_sound, read_json, write_json
+from dd_lightning.checksums import read_json, write_json
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import OutageError
 from dd_lightning.files import naming_errors, replacing
@@ -25,6 +25,7 @@ CONFIG = "config.yaml"  # the settings of a launched run, resolved
 SYNCER_CONFIG = "syncer.yaml"  # what its syncers are started with
 STARTED, LOCK, EPOCH = "started", "lock", "epoch"
 CUTS = "cuts"  # the folder of consistent cuts, the syncer's and each learner's
+LAST_CUT = "last_cut"  # holds the number of the last one that was asked for
 CUT_NAME = re.compile(r"c(\d+)\.(?:ckpt|json)")
 _NAME = re.compile(r"step-(\d+)-(\d+)\.ckpt")
 
@@ -75,14 +76,9 @@ def list_checkpoints(folder: Path) -> list[Path]:
     return sorted(found, key=number_of, reverse=True)
 
 
-def newest_checkpoint(folder: Path, verify: bool = False) -> Path | None:
-    """The newest checkpoint that is whole; torn ones are passed over. None where there is none.
-
-    Args:
-        verify: check the checksum of every byte too, as a restart does; reads the whole file.
-    """
-    is_whole = is_sound if verify else zipfile.is_zipfile
-    return next(filter(is_whole, list_checkpoints(folder)), None)
+def newest_checkpoint(folder: Path) -> Path | None:
+    """The newest checkpoint that is not torn, or None. Its checksums are not verified."""
+    return next(filter(zipfile.is_zipfile, list_checkpoints(folder)), None)
 
 
 def number_of(path: Path) -> tuple[int, int]:

@@ -126,15 +126,6 @@ def newest_at(history: Sequence[CheckpointInfo], step: int) -> CheckpointInfo | 
     return next(whole, earlier[0] if earlier else None)
 
 
-def checkpoint_at(folder: Path, step: int) -> Path:
-    """Return the newest checkpoint at or before a step. Raises SettingError."""
-    history = read_history(folder)
-    if found := newest_at(history, step):
-        return folder / found.file
-    steps = ", ".join(map(str, sorted({info.step for info in history}))) or "none"
-    raise SettingError(f"{folder} has no checkpoint at or before step {step}; its steps: {steps}.")
-
-
 def thinned(history: Iterable[CheckpointInfo], keep: int, older: int) -> list[CheckpointInfo]:
     """Return the checkpoints that stay, newest first: the newest `keep`, at most `older` more
     that lie further apart with age, the initial weights, snapshots, and the last replaced ones."""

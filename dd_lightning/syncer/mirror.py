@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import IO, Any, TypeVar
 
 import msgspec
-import torch
 import xxhash
 
 from dd_lightning.algorithm.checks import refuse
@@ -37,10 +36,10 @@ from dd_lightning.records.running_summary import STATE
 from dd_lightning.records.tape import EVALUATIONS, TAPE
 from dd_lightning.settings.masking import bare_url
 from dd_lightning.settings.yaml_files import read_stored
-from dd_lightning.stored.checkpoint import PART_NAME, PARTS, STATE_KEY
-from dd_lightning.syncer.checkpoints import LAST_CUT
+from dd_lightning.stored.checkpoint import PART_NAME, PARTS, STATE_KEY, load_checkpoint
 from dd_lightning.syncer.folder import (
     CONFIG,
+    LAST_CUT,
     Started,
     complete_cuts,
     cut_file,
@@ -561,8 +560,8 @@ def _set_later_aside(checkpoint: Path) -> None:
 
 def _code_of(checkpoint: Path) -> set[str]:
     try:
-        state = torch.load(checkpoint, map_location="cpu", weights_only=True, mmap=True)[STATE_KEY]
-        return code_in([state.get("config"), state["core"].get("config")])
+        state = load_checkpoint(checkpoint)[STATE_KEY]
+        return code_in([state["config"], state["core"].get("config")])
     except OSError:
         raise
     except Exception as error:  # of whatever was in it

@@ -2,7 +2,7 @@
 
 It finds the first syncer's files among those of several, reads all through the migrations of
 `stored/`, and compares the folder with a mirror. Each thing is read when it is first asked for, so
-a command pays only for what it needs, and torch is imported only for a checkpoint or a mirror.
+a command pays only for what it needs, and torch is imported only for a checkpoint.
 
 Opening changes nothing, with two exceptions. A folder that its mirror has superseded notes that,
 and a damaged checkpoint is replaced by the mirror's sound copy of the same file.
@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dd_lightning.errors import SettingError
 from dd_lightning.records.summary import read_summary
@@ -25,13 +25,11 @@ from dd_lightning.settings.yaml_files import read_stored
 from dd_lightning.stored.checkpoint import WholeCheckpoint
 from dd_lightning.syncer.folder import CONFIG, SYNCER_CONFIG, Started, number_of, read_started
 from dd_lightning.syncer.history import read_core
+from dd_lightning.syncer.mirror import LOOK_S, Mirror, MirrorError, within
 from dd_lightning.syncer.mirror_claims import Contents, is_superseded, lacking
 from dd_lightning.syncer.mirror_seal import code_in
 from dd_lightning.syncer.parts import NEWEST, Choice, find_checkpoint, newest_whole
 from dd_lightning.transport.addresses import part_folder, part_name, parts_in
-
-if TYPE_CHECKING:
-    from dd_lightning.syncer.mirror import Mirror
 
 GLANCE_S = 5.0  # for the answer of a mirror that the caller may be able to do without
 
@@ -158,13 +156,9 @@ class StoredRun:
 
     def insisting(self) -> StoredRun:
         """Return the run once its mirror has answered. Raises MirrorError after a long wait."""
-        from dd_lightning.syncer.mirror import LOOK_S
-
         return self._compared(LOOK_S) if self.silence else self
 
     def _compared(self, timeout_s: float) -> StoredRun:
-        from dd_lightning.syncer.mirror import within
-
         mirror, count = self.mirror, self.syncers  # a pair
         assert mirror is not None
         if not self.is_counted:
@@ -195,8 +189,6 @@ def open_run(
     count = syncers or parts_in(folder)
     if mirror is None:
         return StoredRun(folder, count)
-    from dd_lightning.syncer.mirror import Mirror, MirrorError
-
     is_counted = bool(syncers) or StoredRun(folder, count).is_launched
     run = StoredRun(folder, count, Mirror(mirror, _below(count)), is_counted=is_counted)
     try:

@@ -20,18 +20,16 @@ from dd_lightning.stored.several_syncers import load_whole
 from dd_lightning.syncer.folder import cut_file, list_checkpoints, number_of, read_manifest
 from dd_lightning.syncer.history import (
     UNDONE,
-    checkpoint_at,
     is_sound_with_parts,
     newest_at,
     read_history,
     with_parts,
 )
+from dd_lightning.syncer.mirror import Mirror, last_mirror
 from dd_lightning.transport.addresses import each_syncer
 
 if TYPE_CHECKING:
     from torch import Tensor
-
-    from dd_lightning.syncer.mirror import Mirror
 
 log = logging.getLogger(__name__)
 _warn_once = functools.cache(log.warning)  # the evaluator looks for a checkpoint again and again
@@ -60,11 +58,6 @@ NEWEST = Choice()
 def syncer_folders(run: Path) -> list[Path]:
     """Return the `syncer/` folder of each of the run's syncers."""
     return [Path(folder) / "syncer" for folder in each_syncer(str(run))]
-
-
-def is_trained(folder: Path) -> bool:
-    """Return whether a `syncer/` folder has a checkpoint with merged work."""
-    return any(number_of(file)[1] for file in list_checkpoints(folder))
 
 
 def newest_whole(
@@ -106,8 +99,6 @@ def _next_candidate(folder: Path, at_most: int | None, passed_over: set[str]) ->
 
 def _fetch_again(checkpoint: Path, mirror: Mirror | None) -> str:
     """Replace a damaged checkpoint by the mirror's copy. Return the end of a sentence about it."""
-    from dd_lightning.syncer.mirror import last_mirror  # it imports Lightning
-
     try:
         mirror = mirror or last_mirror(checkpoint.parent)
         if mirror is None:
@@ -131,7 +122,10 @@ def sound_checkpoint(folder: Path, at_most: int | None = None) -> Path:
     for sentence in said:
         _warn_once(sentence)
     if found is None and at_most is not None:
-        return checkpoint_at(folder, at_most)  # which names the steps that there are
+        steps = ", ".join(map(str, sorted({info.step for info in read_history(folder)}))) or "none"
+        raise SettingError(
+            f"{folder} has no checkpoint at or before step {at_most}; its steps: {steps}."
+        )
     if found is None:
         raise SettingError(
             f"{str(folder.parent)!r} has no checkpoint of a syncer; allowed: a run's folder "

@@ -15,7 +15,7 @@ from dd_lightning.cli import main
 from dd_lightning.records import read_tape
 from dd_lightning.syncer.folder import newest_checkpoint
 from dd_lightning.syncer.history import read_core, read_history
-from dd_lightning.syncer.parts import Choice, find_checkpoint, syncer_folders
+from dd_lightning.syncer.parts import Choice, find_checkpoint, newest_whole, syncer_folders
 from dd_lightning.theta import read_checkpoint, read_whole
 from dd_lightning.transport.addresses import each_syncer
 from tests.support.loops import LOOPS, Net, Rows
@@ -61,7 +61,7 @@ def same(first, second):
 
 
 def weights(run):
-    return read_checkpoint(newest_checkpoint(run / "syncer", verify=True)).values
+    return read_checkpoint(newest_whole(run / "syncer")).values
 
 
 def paced(_):

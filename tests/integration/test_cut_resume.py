@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.syncer.folder import complete_cuts, newest_checkpoint
+from dd_lightning.syncer.folder import complete_cuts
+from dd_lightning.syncer.parts import newest_whole
 from dd_lightning.theta import read_checkpoint
 from tests.cut_runs import Batches, Model, Run, cut_and_throw_away
 from tests.trainers import WAIT_S, StartTogether, assert_equal, loader, values
@@ -30,7 +31,7 @@ def config(learners: int, **algorithm) -> SyncerConfig:
 
 def theta_of(run: Run) -> dict[str, torch.Tensor]:
     """Θ at the run's end."""
-    path = newest_checkpoint(run.folder / "syncer", verify=True)
+    path = newest_whole(run.folder / "syncer")
     return read_checkpoint(path).values
 
 

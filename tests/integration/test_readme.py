@@ -12,7 +12,7 @@ import torch
 
 from dd_lightning.cli import main as dd_lightning
 from dd_lightning.records import read_tape
-from dd_lightning.syncer.folder import newest_checkpoint
+from dd_lightning.syncer.parts import newest_whole
 from dd_lightning.theta import load_parameters
 from tests.pages import DOCS, EXAMPLES, README, ROOT, arguments_of, fenced
 
@@ -66,7 +66,7 @@ def test_the_exported_model_has_the_loss_of_theta(run, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(run)
     import train
 
-    theta = newest_checkpoint(run / "run" / "syncer", verify=True)
+    theta = newest_whole(run / "run" / "syncer")
     [arguments] = arguments_of(OWN_PROJECT, "dd-lightning", "export")
     out = tmp_path / arguments[arguments.index("--out") + 1]
     arguments[arguments.index("--out") + 1] = str(out)

@@ -13,7 +13,7 @@ from lightning.pytorch.strategies import StrategyRegistry
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.messages import ContributionHeader
-from dd_lightning.syncer.folder import newest_checkpoint
+from dd_lightning.syncer.parts import newest_whole
 from dd_lightning.theta import read_checkpoint
 from dd_lightning.transport.pieces import KeptPayloads, Payloads, WrongPieces
 from tests.diloco_reference import RECURRENCE, MergeAlone, Ramp, reference
@@ -100,7 +100,7 @@ def test_equal_learners_are_bitwise_the_reference_loop(
         assert_equal(values(mine), values(copy))
     if fragments == 1:
         assert len(of(tape, "merge")) == steps // sync_every
-        stored = read_checkpoint(newest_checkpoint(tmp_path / "syncer", verify=True)).values
+        stored = read_checkpoint(newest_whole(tmp_path / "syncer")).values
         for name, value in theta.items():
             assert torch.equal(stored[name], value), name
 
@@ -117,7 +117,7 @@ def test_after_the_fit_a_module_gets_the_global_weights(run, tmp_path):
 
     # no round but the last ones, which merge all steps at once: Θ goes a part of their way
     run(config(1, fragments=2, sync_every=1000, wait="never", outer={"lr": 0.3}), train)
-    theta = read_checkpoint(newest_checkpoint(tmp_path / "syncer", verify=True)).values
+    theta = read_checkpoint(newest_whole(tmp_path / "syncer")).values
     assert_equal(values(taken), theta)
     assert not torch.equal(ours.net[0].weight, taken.net[0].weight)
 

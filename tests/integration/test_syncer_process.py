@@ -14,6 +14,7 @@ from dd_lightning.records import read_tape
 from dd_lightning.syncer import command
 from dd_lightning.syncer.command import MOVED_CODE
 from dd_lightning.syncer.folder import newest_checkpoint
+from dd_lightning.syncer.parts import newest_whole
 from dd_lightning.theta import parameters_sha256, read_checkpoint
 from dd_lightning.transport.addresses import free_pair
 from dd_lightning.transport.learner_channel import LearnerChannel
@@ -110,7 +111,7 @@ def test_a_run_of_two_learners(tmp_path, start, learners) -> None:
     assert stats["bytes_up"] > 0 and stats["bytes_down"] > 0
     end = events[-1]
     assert (end["event"], end["status"]) == ("run_end", "finished")
-    found = read_checkpoint(newest_checkpoint(run_dir / "syncer", verify=True))
+    found = read_checkpoint(newest_whole(run_dir / "syncer"))
     assert end["parameters_sha256"] == parameters_sha256(found.parameters)
     assert found.state["core"]["merges"] == len(merges)
     checkpoints = kinds(events, "checkpoint")
@@ -135,7 +136,7 @@ def test_sigint_lets_learners_go_and_writes_the_last_checkpoint(tmp_path, start,
     assert all(learner.told_to_finish == "SIGINT" for learner in both)
     events = tape_of(tmp_path / "run")
     assert (events[-1]["event"], events[-1]["status"]) == ("run_end", "interrupted")
-    found = read_checkpoint(newest_checkpoint(tmp_path / "run" / "syncer", verify=True))
+    found = read_checkpoint(newest_whole(tmp_path / "run" / "syncer"))
     assert found.state["core"]["merges"] == len(kinds(events, "merge"))
     assert events[-1]["parameters_sha256"] == parameters_sha256(found.parameters)
 
@@ -165,7 +166,7 @@ def test_a_killed_syncer_is_resumed_on_its_ports_in_a_new_epoch(tmp_path, start,
     syncer.process.kill()
     syncer.process.communicate(timeout=END_S)
     join_all(threads)
-    kept = read_checkpoint(newest_checkpoint(folder, verify=True))
+    kept = read_checkpoint(newest_whole(folder))
     again = start(*SETTINGS, "--resume", "timeouts.reanchor=2")
     assert again.address == syncer.address
     join_all(run_all(learners(again.address, 2, 40)))
@@ -193,7 +194,7 @@ def test_sigterm_moves_the_syncer_and_nobody_is_told_to_leave(tmp_path, start, l
     assert not any(learner.told_to_finish for learner in both)
     events = tape_of(tmp_path / "run")
     assert not kinds(events, "run_end") and not kinds(events, "ledger")
-    found = read_checkpoint(newest_checkpoint(tmp_path / "run" / "syncer", verify=True))
+    found = read_checkpoint(newest_whole(tmp_path / "run" / "syncer"))
     assert found.state["core"]["merges"] == len(kinds(events, "merge"))  # nothing is done twice
     assert not (tmp_path / "run" / "summary.json").exists()
 

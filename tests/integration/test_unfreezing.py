@@ -11,7 +11,7 @@ import torch
 
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.syncer.folder import newest_checkpoint
+from dd_lightning.syncer.parts import newest_whole
 from dd_lightning.theta import read_checkpoint
 from tests.cut_runs import AtStep, Run, cut_and_throw_away
 from tests.socket_run import run_over_sockets
@@ -94,7 +94,7 @@ def test_what_is_unfrozen_in_the_middle_is_merged_from_then_on(tmp_path, apply, 
     for ledger in (event for event in tape if event["event"] == "ledger"):
         for row in ledger["fragments"]:
             assert row["processed"] == row["merged"] + row["lost"] + row["pending"] == 41 * 4
-    theta = read_checkpoint(newest_checkpoint(tmp_path / "syncer", verify=True)).values
+    theta = read_checkpoint(newest_whole(tmp_path / "syncer")).values
     assert {*BACKBONE} < theta.keys()
     assert not torch.equal(theta["net.0.weight"], started)
     together = [torch.equal(a, b) for a, b in zip(*seen, strict=True)]
@@ -213,7 +213,7 @@ def test_a_resumed_syncer_and_learners_that_start_anew_have_the_trained_backbone
         ],
     )  # fmt: skip
     assert run.execute() == "interrupted"
-    before = read_checkpoint(newest_checkpoint(tmp_path / "syncer", verify=True)).values
+    before = read_checkpoint(newest_whole(tmp_path / "syncer")).values
     assert not torch.equal(before["net.0.weight"], started)
 
     second = [Finetuned(8), Finetuned(9)]
@@ -229,7 +229,7 @@ def test_a_resumed_syncer_and_learners_that_start_anew_have_the_trained_backbone
         frozen, trained = module.seen[: 3 * EPOCH], module.seen[3 * EPOCH :]
         assert all(torch.equal(one, before["net.0.weight"]) for one in frozen)
         assert trained
-    after = read_checkpoint(newest_checkpoint(tmp_path / "syncer", verify=True)).values
+    after = read_checkpoint(newest_whole(tmp_path / "syncer")).values
     assert not torch.equal(after["net.0.weight"], before["net.0.weight"])
 
 

@@ -14,8 +14,9 @@ from dd_lightning.errors import SettingError
 from dd_lightning.protocol.syncer_core import SyncerCore
 from dd_lightning.stored.checkpoint import STATE_KEY
 from dd_lightning.stored.several_syncers import SavedStep, common_checkpoint, convert
-from dd_lightning.syncer.folder import list_checkpoints
+from dd_lightning.syncer.folder import Started, list_checkpoints
 from dd_lightning.syncer.history import read_core, read_history
+from dd_lightning.syncer.mirror import Mirror
 from dd_lightning.syncer.parts import Choice, find_checkpoint
 from tests.scripted_core import ScriptedCore
 
@@ -46,7 +47,7 @@ def save(run, index, *steps, tokens_a_step=10, **more):
         core = state | {"progress": step, "merges": step, "step_tolerance": 0}
         core |= {"versions": [[1, step]] * own, "line_tokens": [[tokens, tokens, 0]] * own}
         core |= {"tokens_merged": tokens, **more}
-        saved = {"format": 8, "core": core, "layout": layout}
+        saved = {"format": 8, "core": core, "config": core["config"], "layout": layout}
         torch.save({"state_dict": {}, STATE_KEY: saved}, folder / f"step-1-{step}.ckpt")
 
 
@@ -138,3 +139,16 @@ def test_so_is_an_export(run):
 def test_which_checkpoints_belong_together(first, second, at_most, wanted):
     histories = [{one[0]: SavedStep(*one) for one in saved} for saved in (first, second)]
     assert common_checkpoint(histories, at_most) == wanted
+
+
+def test_a_resume_fetches_the_part_of_another_machine_from_its_mirror(run):
+    mirror, other = Mirror(str(run / "mirror"), "shard-0-of-2"), run / "shard-1-of-2"
+    (other / "tape.jsonl").write_text("{}\n")
+    (other / "syncer/step-1-70.ckpt").rename(run / "later")
+    theirs = mirror.beside(other.name)
+    theirs.copy(other, Started("r", 0.0), keep=2)
+    (run / "later").rename(other / "syncer/step-1-70.ckpt")
+    theirs.copy(other, Started("r", 0.0), keep=2)
+    shutil.rmtree(other)
+    assert "of step 64" in convert(run / FIRST / "step-1-128.ckpt", 2, mirror)
+    assert set(newest(run)) == {64}

@@ -16,7 +16,8 @@ from dd_lightning.protocol.run_state import Start
 from dd_lightning.protocol.syncer_core import SyncerCore
 from dd_lightning.stored.settings import migrate_settings
 from dd_lightning.syncer.checkpoints import CheckpointWriter
-from dd_lightning.syncer.history import CheckpointInfo, checkpoint_at, read_history, thinned
+from dd_lightning.syncer.history import CheckpointInfo, read_history, thinned
+from dd_lightning.syncer.parts import sound_checkpoint
 from dd_lightning.syncer.resuming import continued
 from tests.saved_states import checkpoint_of
 from tests.scripted_core import ScriptedCore
@@ -79,11 +80,11 @@ def folder(tmp_path):
 
 
 def test_a_step_is_found_at_or_before_and_torn_files_are_passed_over(folder):
-    assert checkpoint_at(folder, 7).name == "step-1-7.ckpt"
-    (folder / "step-1-7.ckpt").write_bytes(b"torn")
-    assert checkpoint_at(folder, 7).name == "step-1-6.ckpt"
     with pytest.raises(SettingError, match="at or before step 0; its steps: 1, 2, 3"):
-        checkpoint_at(folder, 0)
+        sound_checkpoint(folder, 0)
+    assert sound_checkpoint(folder, 7).name == "step-1-7.ckpt"
+    (folder / "step-1-7.ckpt").write_bytes(b"torn")
+    assert sound_checkpoint(folder, 7).name == "step-1-6.ckpt"
 
 
 def test_a_full_disk_costs_the_history_by_halves_and_no_snapshot(folder):

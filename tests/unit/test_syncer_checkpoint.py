@@ -19,6 +19,7 @@ from dd_lightning.stored.checkpoint import STATE_KEY
 from dd_lightning.syncer.checkpoints import CheckpointWriter, note_last_cut, remove_unfinished
 from dd_lightning.syncer.folder import RunLock, RunLocked, list_checkpoints, newest_checkpoint
 from dd_lightning.syncer.module import RoundStream, SyncerModule
+from dd_lightning.syncer.parts import newest_whole
 from dd_lightning.syncer.run import make_trainer
 from dd_lightning.theta import load_parameters, parameters_sha256, read_checkpoint
 from tests.saved_states import checkpoint_of
@@ -88,7 +89,7 @@ def test_resumed_equals_uninterrupted_bitwise(tmp_path) -> None:
     jobs = [merge_job(first, v) for v in range(1, 5)]
     _, saved = run(tmp_path / "b", first, [*jobs, write_job(4), merge_job(first, 5)])
     assert saved == ["step-1-4.ckpt"]
-    path = newest_checkpoint(tmp_path / "b", verify=True)
+    path = newest_whole(tmp_path / "b")
     found = read_checkpoint(path)
     versions = [tuple(version) for version in found.state["versions"]]
     second = module_with(found.layout, found.values, fresh().config, versions)
@@ -147,7 +148,7 @@ def test_a_torn_checkpoint_is_passed_over(tmp_path) -> None:
     assert newest_checkpoint(tmp_path).name == "step-1-0.ckpt"
     place = whole.index(module.state_dict()["net.0.weight"].numpy().tobytes())
     newest.write_bytes(whole[:place] + bytes(8) + whole[place + 8 :])
-    assert newest_checkpoint(tmp_path, verify=True).name == "step-1-0.ckpt"
+    assert newest_whole(tmp_path).name == "step-1-0.ckpt"
     with pytest.raises(ValueError, match="a file that a syncer wrote"):
         read_checkpoint(tmp_path / "step-1-7.ckpt")
 

@@ -35,7 +35,6 @@ from dd_lightning.syncer.opening import StoredRun, open_run
 from dd_lightning.transport.addresses import whole_run
 from dd_lightning.version import __version__
 
-TAPE = "tape.jsonl"
 EARLIER = (
     "this event log is of an earlier version, dd-lightning {0}, whose arithmetic this one does "
     "not repeat bit for bit; replay it with the commit of {0} that wrote it."
@@ -100,13 +99,7 @@ def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
     for name in ("lightning.pytorch.utilities.rank_zero", "lightning.fabric.utilities.seed"):
         logging.getLogger(name).setLevel(logging.ERROR)
     script = Script(read_tape(tape, needs_all=True))
-    try:
-        settings = check_settings(_with_folders(script.config, open_run(tape.parent)))
-    except KeyError as error:
-        raise SettingError(
-            f"the event log's configuration has no {error}: it is of another version; replay it "
-            "with the dd_lightning that wrote it."
-        ) from error
+    settings = check_settings(_with_folders(script.config, open_run(tape.parent)))
     other = what_if_settings(settings, sets) if sets else None
     # sums depend on the number of threads: as many as the learners had
     torch.set_num_threads(settings.launcher.threads_per_process)

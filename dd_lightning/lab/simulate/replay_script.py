@@ -147,7 +147,6 @@ class Script:
         return list(takewhile(lambda one: one.incarnation != life.incarnation, own))
 
     def _read(self, events: Sequence[Event]) -> None:
-        self._has_reloads = any(event["event"] == "guard" for event in events)
         # joins first: one that waited for a peer's state stands behind what came after it
         for event in events:
             if event["event"] == "run":
@@ -204,11 +203,6 @@ class Script:
     def _on_fault(self, event: Event) -> None:
         if event["action"] != "poison" or event["fired"] is None:
             return
-        if "step" not in event:
-            raise CannotReplay(
-                f"the chaos plan overwrote parameters of learner {event['target']} (poison), and "
-                "the event log does not say at which step"
-            )
         own = [one for one in self.lives.values() if one.learner == event["target"]]
         [one for one in own if one.joins[0].row["t_s"] <= event["fired"]][-1].poisons.append(event)
 
@@ -317,11 +311,6 @@ class Script:
     # Rounds.
 
     def _on_contribution(self, event: Event) -> None:
-        if event["verdict"] == "non-finite" and not self._has_reloads:
-            raise CannotReplay(
-                f"learner {event['learner']} diverged (a contribution was not finite) and may "
-                "have been told to reload the global weights, which the event log does not say"
-            )
         if event["verdict"] not in ("accepted", "late"):
             return
         key, life = (event["epoch"], event["round"]), self._life(event)

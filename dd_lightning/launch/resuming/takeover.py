@@ -20,6 +20,7 @@ from dd_lightning.settings.masking import bare_url
 from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.syncer.folder import CONFIG, SYNCER_CONFIG, RunLock
 from dd_lightning.syncer.history import read_history
+from dd_lightning.syncer.mirror import MirrorError
 from dd_lightning.syncer.mirror_seal import (
     RECOVERY_KEY,
     code_in,
@@ -110,8 +111,6 @@ def follow_mirror(folder: Path, url: str, given: str | None, say: Callable[[str]
 
 def _take_over(run: StoredRun, key_file: Path, say: Callable[[str], None]) -> None:
     """Fill a new or superseded folder from the mirror, whose checkpoint has all parts."""
-    from dd_lightning.syncer.mirror import MirrorError  # imports torch
-
     key = read_recovery_key(key_file)
     folder = run.folder
     try:

@@ -68,7 +68,7 @@ def job_folder(number: int, *, _root_: DictConfig) -> str:
 
     A resolver of OmegaConf, because Hydra writes into the folder before our code runs.
     """
-    config = OmegaConf.masked_copy(_root_, [key for key in _root_ if key != "hydra"])
+    config = OmegaConf.masked_copy(_root_, [str(key) for key in _root_ if key != "hydra"])
     overrides = list(_root_.hydra.overrides.task)
     try:
         values: Any = with_sites(values_of(config), overrides)

@@ -60,7 +60,7 @@ def _prepare_search(config: DictConfig, sweep: Path) -> None:
     sweeper: Any = OmegaConf.to_container(config.hydra.sweeper, enum_to_str=True)
     # With a storage of its own, Optuna remembers the trials, and a seed would only repeat them.
     if (sweeper.get("sampler") or {}).get("seed", 0) is None and not sweeper.get("storage"):
-        with read_write(config.hydra.sweeper.sampler) as sampler:
+        with read_write(sampler := config.hydra.sweeper.sampler):
             sampler.seed = zlib.crc32(os.fsencode(sweep.resolve().name))
     if not sweeper.get("direction"):  # A grid has none.
         return

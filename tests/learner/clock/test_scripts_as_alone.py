@@ -9,7 +9,8 @@ import zipfile
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.syncer.history import checkpoint_at, read_history
+from dd_lightning.syncer.history import read_history
+from dd_lightning.syncer.parts import sound_checkpoint
 from tests.draws import each_seed
 from tests.support.drawn_scripts import BATCHES, SECOND_PHASE, STEPS, Script, training_of
 from tests.support.virtual_scripts import Events, VirtualRun
@@ -190,7 +191,7 @@ def test_the_run_names_steps_that_learners_end_without(play):
 @pytest.mark.slow
 def test_a_rollback_to_a_step_not_reached_or_to_damaged_weights_changes_nothing(play, capsys):
     run = play(Script("plain"), SLOW).folder / "run"
-    history, target = read_history(run / "syncer"), checkpoint_at(run / "syncer", 30)
+    history, target = read_history(run / "syncer"), sound_checkpoint(run / "syncer", 30)
     assert main(["rollback", str(run), "--to-step", "4000"]) == 2
     assert f"allowed: 0 to {STEPS}" in capsys.readouterr().err
     with zipfile.ZipFile(target) as archive:
