@@ -206,7 +206,7 @@ def test_a_sweep_is_queued_and_found_again_after_the_launcher_was_killed(tmp_pat
     command = [sys.executable, "-m", "dd_lightning.cli", "launch", "-m", "experiment=smoke"]
     command += ["launcher=slurm", "trainer.max_steps=100", "seed=1,2,3,4"]
     command += [f"hydra.sweep.dir={sweep}"]
-    with SlurmCluster(tmp_path / "slurm", nodes=2) as cluster:
+    with SlurmCluster(tmp_path / "slurm", nodes=3) as cluster:  # the four syncers fill two
         environment = {**cluster.environment, "OMP_NUM_THREADS": "1", "DD_DATA": str(ROOT / "data")}
         killed = subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL)
         deadline = time.monotonic() + WAIT_S

@@ -14,7 +14,8 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 from dd_lightning.experiment.settings.simulated import read_steps
 from dd_lightning.experiment.training.callbacks import StepLog
-from dd_lightning.experiment.training.learner import Checkpoints, DataSlot, number_of, wanted_slot
+from dd_lightning.experiment.training.checkpoints import Checkpoints
+from dd_lightning.experiment.training.data_slots import KeepSlot, wanted_slot
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
 from tests.trainers import QUIET, WAIT_S, Regression, loader, run_threads
@@ -32,16 +33,6 @@ ADDRESS = "tcp://127.0.0.1:1"
 def config(learners, **algorithm):
     algorithm = {"preset": "short_run", "fragments": 2, "sync_every": 4, **algorithm}
     return SyncerConfig.load({"algorithm": algorithm, "learners": learners})
-
-
-class Data(pl.LightningDataModule):
-    """Notes the slot that it gave data for."""
-
-    data_slot, used = 0, None
-
-    def train_dataloader(self):
-        self.used = self.data_slot
-        return loader(self.data_slot)
 
 
 class At(pl.Callback):
@@ -109,7 +100,6 @@ def test_an_error_in_a_step_leaves_no_half_done_state(syncer, tmp_path):
 def test_an_unplanned_learner_joins_takes_a_free_slot_and_goes_on_alone(syncer, tmp_path):
     running = syncer(config(1, max_learners=3))
     started, joined = threading.Event(), threading.Event()
-    data = Data()
 
     class LeaveWhenJoined(pl.Callback):
         """Steps on meanwhile: a newcomer may ask it for its optimizer's state."""
@@ -127,24 +117,19 @@ def test_an_unplanned_learner_joins_takes_a_free_slot_and_goes_on_alone(syncer, 
 
     def newcomer():
         assert started.wait(WAIT_S)
-        slot = DataSlot(tmp_path, in_data=True)
+        slot = KeepSlot(tmp_path)
         callbacks = [slot, At(4, joined.set)]
         assert wanted_slot("7", tmp_path, 3) is None  # 7 is no slot of three
-        trainer(1_000_000, "7", [*callbacks, EndAfter(60)]).fit(Regression(), datamodule=data)
+        trainer(1_000_000, "7", [*callbacks, EndAfter(60)]).fit(Regression(), loader(1))
 
     run_threads(planned, newcomer)
     join = next(one for one in running.events("join") if one["learner"] == "7")
-    assert not join["planned"] and join["data_slot"] == data.used == 1
+    assert not join["planned"] and join["data_slot"] == 1
     assert wanted_slot("7", tmp_path, 3) == 1  # after a restart
     assert next(one["learner"] for one in running.events("leave")) == "0"
     merges = running.events("merge")
     assert any("7" in merge["contributors"] for merge in merges)
     assert merges[-1]["contributors"] == ["7"]
-
-
-def test_ids_have_numbers_and_wants():
-    assert (number_of("3"), number_of("berlin")) == (3, 1004679469)  # in every process
-    assert number_of("berlin") != number_of("oslo")
 
 
 def test_a_planned_learner_wants_the_slot_of_its_id(tmp_path):

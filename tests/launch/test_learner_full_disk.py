@@ -11,7 +11,7 @@ import torch
 from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning.pytorch.plugins.io import TorchCheckpointIO
 
-from dd_lightning.experiment.training.learner import Checkpoints
+from dd_lightning.experiment.training.checkpoints import Checkpoints
 from dd_lightning.supervision.logs import TRACEBACK, failure_reason
 
 pytestmark = pytest.mark.unit
@@ -30,7 +30,9 @@ class Disk(TorchCheckpointIO):
 def fit(folder, steps, every=1):
     """Go on from the folder's checkpoint, and return the warnings."""
     said, old = [], next(folder.glob("epoch*.ckpt"), None)
-    saver = Checkpoints(replaces=old, dirpath=folder, save_last="link", every_n_train_steps=every)
+    saver = Checkpoints(
+        replaces_loaded=True, dirpath=folder, save_last="link", every_n_train_steps=every
+    )
     trainer = pl.Trainer(
         accelerator="cpu",
         max_steps=steps,

@@ -15,7 +15,8 @@ import pytest
 import torch
 from torch.utils._pytree import tree_map_only
 
-from dd_lightning.experiment.training.learner import CHECKPOINTS, Checkpoints, train
+from dd_lightning.experiment.training.checkpoints import CHECKPOINTS, Checkpoints
+from dd_lightning.experiment.training.learner import train
 from dd_lightning.learner.shards import local_part
 from dd_lightning.records import read_tape
 from dd_lightning.transport.addresses import free_pair

@@ -49,19 +49,23 @@ log = logging.getLogger(__name__)
 INITIAL = "-0.ckpt"  # how the name of the initial values' checkpoint ends
 POLL_S = 0.2
 NICE = 10  # the learners come first
-MOST_EXAMPLES, PICTURE_PIXELS = 4, 224
+MOST_EXAMPLES = 4
+PICTURE_PIXELS = 224
 EXAMPLES_EVERY = 10  # the first so many evaluations have examples, then one in so many
 
 
 def main(config: Path) -> None:
     """Evaluate as long as stdin is open, then the last checkpoint."""
     os.nice(NICE)
-    values, folder = read_stored(config), config.absolute().parent
+    values = read_stored(config)
+    folder = config.absolute().parent
     mask_output(values)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
-    evaluator, done = Evaluator(values, folder), newest_evaluated(folder)
+    evaluator = Evaluator(values, folder)
+    done = newest_evaluated(folder)
     every_s = read_struct(Evaluate, values["evaluate"], "evaluate.").every_s
-    due, is_last = 0.0, False
+    due = 0.0
+    is_last = False
     while not is_last:  # once more after the end: the run may have been over before we began
         is_last = _stdin_closes(POLL_S)
         if time.monotonic() < due:
@@ -79,7 +83,8 @@ def main(config: Path) -> None:
             if all(map(Path.exists, found.files)):
                 raise
             continue  # removed for newer ones since it was listed
-        done, due = found.path, time.monotonic() + every_s
+        done = found.path
+        due = time.monotonic() + every_s
     if list_checkpoints(folder / "syncer"):
         evaluator.evaluate(find_checkpoint(folder / "syncer"), initial=False, final=True)
 
@@ -103,20 +108,21 @@ class Examples(pl.Callback):
         self.found: list[dict[str, str]] = []
 
     def on_validation_batch_end(
-        self, trainer: pl.Trainer, module: Any, outputs: Any, batch: Any, *_: Any, **__: Any
+        self, trainer: pl.Trainer, pl_module: Any, outputs: Any, batch: Any, *_: Any, **__: Any
     ) -> None:
-        is_due, self.is_due = self.is_due, False
-        if not is_due or not hasattr(module, "validation_examples"):
+        if not self.is_due or not hasattr(pl_module, "validation_examples"):
             return
+        self.is_due = False
         try:
             with trainer.precision_plugin.forward_context():
-                for one in islice(module.validation_examples(batch), MOST_EXAMPLES):
-                    name, picture = f"{EXAMPLES}/{len(self.found)}.jpg", one["picture"]
+                for example in islice(pl_module.validation_examples(batch), MOST_EXAMPLES):
+                    name = f"{EXAMPLES}/{len(self.found)}.jpg"
+                    picture = example["picture"]
                     (self._folder / EXAMPLES).mkdir(exist_ok=True)
                     picture.thumbnail((PICTURE_PIXELS, PICTURE_PIXELS))
                     picture.save(data := io.BytesIO(), "JPEG", quality=90)
                     write_atomically(self._folder / name, data.getvalue())
-                    self.found.append({**one, "picture": name})
+                    self.found.append({**example, "picture": name})
         except Exception as error:  # the loss must not be lost with them
             log.warning("the task's examples cannot be made: %r", error)
 
@@ -128,7 +134,8 @@ class Evaluator:
         self._folder = folder
         self._values = values
         self._task = values["task"]
-        self._examples, self._count = Examples(folder), 0
+        self._examples = Examples(folder)
+        self._count = 0
         self._validation = task_validation(values, [self._examples])
 
     def count_weights(self) -> int:
@@ -177,11 +184,12 @@ class Evaluator:
             if state.missing and self._count == 1:
                 log.warning("the evaluator's model lacks %s", state.describe_missing())
 
-        if hasattr(self._validation.module, "configure_for"):  # its shapes follow the weights
-            self._validation.module.configure_for(theta)
-        self._examples.found, self._count = [], self._count + 1
-        is_early, is_next = self._count < EXAMPLES_EVERY, self._count % EXAMPLES_EVERY == 0
-        self._examples.is_due = final or is_early or is_next
+        if configure_for := getattr(self._validation.module, "configure_for", None):
+            configure_for(theta)  # its shapes follow the weights
+        self._examples.found = []
+        self._count += 1
+        is_early = self._count < EXAMPLES_EVERY
+        self._examples.is_due = final or is_early or self._count % EXAMPLES_EVERY == 0
         metrics = self._validation.metrics(load)
         if unknown and math.isnan(metrics[loss_name(metrics, self._task)]):
             raise SettingError(

@@ -24,7 +24,7 @@ from dd_lightning.experiment.running.finish import finish_run
 from dd_lightning.experiment.running.view import View
 from dd_lightning.experiment.settings.simulated import StepTimes
 from dd_lightning.experiment.settings.tree import Settings
-from dd_lightning.experiment.training.learner import CHECKPOINTS
+from dd_lightning.experiment.training.checkpoints import CHECKPOINTS
 from dd_lightning.experiment.training.task import check_validation
 from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.lab.network.link import unshaped
@@ -75,7 +75,6 @@ class DataParallelRun:
         self._interrupt, self._outcome = Interrupt(), Outcome()
         self._refreshed_s = 0.0
         self._step: Step | None = None  # under way
-        self._work: list[Work] = []  # of each member, in the step that has just ended
         self._course: Course | None = None  # from the start on
         # Lightning's checkpoints of the job, as its rank 0 writes them: the first at once, for the
         # values before the first step
@@ -169,7 +168,7 @@ class DataParallelRun:
             except JobLost:
                 self._tape.rewound(self._course.now, self._course.saved)
                 self._checkpoint_at_s = self._course.now + self._checkpoint_every_s
-                self.on_fit_start(self._module.trainer, self._module)
+                self._course.begin("checkpoint" if self._checkpoints else "cold")
 
     # Called by the members.
 
@@ -180,35 +179,19 @@ class DataParallelRun:
         self._tape.warn(text, self._course.now if self._course else 0.0)
 
     def begin_step(self) -> None:
-        self.on_train_batch_start(*self._members[0].hook_arguments)
-
-    def end_step(self, work: list[Work]) -> tuple[bool, bool]:
-        ended_s = self._step.ended_s
-        self._work = work
-        self.on_train_batch_end(*self._members[0].hook_arguments)
-        budget = self._settings.syncer.budget_tokens
-        is_spent = budget is not None and self._tape.tokens >= budget
-        return ended_s >= self._checkpoint_at_s, is_spent or self._interrupt.requested
-
-    # The job's hooks. They are called once for all members, with the arguments of the first.
-
-    def on_fit_start(self, *_: Any) -> None:
-        """Start the job's clock, at the beginning or from its checkpoint."""
-        self._course.begin("checkpoint" if self._checkpoints else "cold")
-
-    def on_train_batch_start(self, trainer: pl.Trainer, *_: Any) -> None:
         """Let the time of the next optimizer step pass, unless one is under way."""
         if self._step is None:
             self._step = self._course.next_step()
 
-    def on_train_batch_end(self, trainer: pl.Trainer, *_: Any) -> None:
+    def end_step(self, work: list[Work]) -> tuple[bool, bool]:
+        step, self._step = self._step, None
+        self._record(step, work)
+        budget = self._settings.syncer.budget_tokens
+        is_spent = budget is not None and self._tape.tokens >= budget
+        return step.ended_s >= self._checkpoint_at_s, is_spent or self._interrupt.requested
+
+    def _record(self, step: Step, work: list[Work]) -> None:
         """Record the optimizer step that has ended, and evaluate if that is due."""
-        step = self._step
-        work = self._work
-        if step is None or not work:
-            return
-        self._step = None
-        self._work = []
         if step.number == 1 and any(_has_same_inputs(work[0], other) for other in work[1:]):
             self._tape.warn(SAME_BATCHES, step.began_s)
         self._tape.stepped(
@@ -233,7 +216,7 @@ class DataParallelRun:
         course = self._course
         if not self._checkpoints:
             course.num_elements = self._tape.layout(self._parameters())
-            self.on_fit_start(self._module.trainer, self._module)
+            course.begin("cold")
         while self._checkpoint_at_s <= course.now:
             self._checkpoint_at_s += self._checkpoint_every_s
         file = self._folder / "learners" / "0" / CHECKPOINTS / f"step-{course.step:06d}.ckpt"

@@ -18,8 +18,9 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from dd_lightning.errors import ExitCode
 from dd_lightning.experiment.run_files import SPANS
 from dd_lightning.experiment.settings.tree import Settings
+from dd_lightning.experiment.training.checkpoints import CHECKPOINTS
 from dd_lightning.experiment.training.faults.callback import FaultCallback
-from dd_lightning.experiment.training.learner import CHECKPOINTS, train
+from dd_lightning.experiment.training.learner import train
 from dd_lightning.lab.simulate.network import Session, VirtualNetwork
 from dd_lightning.lab.simulate.processes import VirtualProcess
 from dd_lightning.lab.simulate.start_barrier import StartBarrier

@@ -16,7 +16,7 @@ from typing import Any
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.experiment.job_sizes import with_learner_memory
-from dd_lightning.experiment.running.roles import learner_role, syncer_role
+from dd_lightning.experiment.running.roles import SYNCER, learner_role
 from dd_lightning.experiment.settings.site_gpus import gpus_per_node
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.launch.clusters import slurm_job
@@ -173,38 +173,33 @@ class BatchScripts:
 
     def shard(self) -> str:
         """Return the script of the job array of the syncers after the first."""
-        lines = [
-            "export DD_JOB=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID",
-            "case $SLURM_ARRAY_TASK_ID in",
-        ]
+        lines = ["case $SLURM_ARRAY_TASK_ID in"]
         for index, command in self._processes.syncers.items():
-            ended = _quoted(code_file(self._processes.folder, syncer_role(index)))
-            lines.append(f"  {index}) dd_ended={ended} {_as_variable(command)};;")
-        lines += ["esac", 'mkdir -p "${dd_ended%/*}"; : > "$dd_ended"']
-        return self._script(
-            SHARD,
-            about="One task of this array is one syncer. Started again it goes on where it was.",
-            variables="\n".join(lines),
-            last='echo $code > "$dd_ended"  # for good',
-        )
+            lines.append(f"  {index}) {_as_variable(command)};;")
+        about = "One task of this array is one syncer. Started again it goes on where it was."
+        return self._array_script(SHARD, f"{SYNCER} {TASK}", about, [*lines, "esac"])
 
     def learner(self) -> str:
         """Return the script of the learners' job array."""
-        ended = code_file(self._processes.folder, learner_role(TASK))
-        environment = self._processes.learner_environment(TASK)
+        environment = {"DD_RANKS": "srun"} | self._processes.learner_environment(TASK)
         lines = [
-            "export DD_JOB=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID DD_RANKS=srun",
             *(f"export {name}={_quoted(value)}" for name, value in environment.items()),
             f"touch {_quoted(self._folder / IDS / LEARNER)}-$SLURM_ARRAY_JOB_ID",
-            f"mkdir -p {_quoted(ended.parent)}; : > {_quoted(ended)}",
             _as_variable(self._processes.learner),
         ]
-        return self._script(
-            LEARNER,
-            about="One task of this array is one learner; `sbatch --array=7 THIS_FILE` adds one.",
-            variables="\n".join(lines),
-            last=f"echo $code > {_quoted(ended)}  # for good",
-        )
+        about = "One task of this array is one learner; `sbatch --array=7 THIS_FILE` adds one."
+        return self._array_script(LEARNER, learner_role(TASK), about, lines)
+
+    def _array_script(self, part: str, role: str, about: str, lines: list[str]) -> str:
+        """Return the script of a job array, each of whose tasks records its last exit code."""
+        file = code_file(self._processes.folder, role)
+        variables = [
+            "export DD_JOB=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID",
+            *lines,
+            f"mkdir -p {_quoted(file.parent)}; : > {_quoted(file)}",
+        ]
+        last = f"echo $code > {_quoted(file)}  # for good"
+        return self._script(part, about=about, variables="\n".join(variables), last=last)
 
     def _script(self, part: str, **fields: str) -> str:
         fate = str(self._folder / FATE_FILE)

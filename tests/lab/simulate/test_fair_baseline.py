@@ -10,7 +10,6 @@ from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler,
 
 from dd_lightning.experiment.training.task import load_trained
 from dd_lightning.lab.api import RunFailed, launch
-from dd_lightning.lab.simulate.data_parallel import DataParallelRun
 from tests.experiment.training import test_task_habits as habits
 from tests.experiment.training.test_task_habits import without_figures  # noqa: F401
 
@@ -116,21 +115,3 @@ def test_all_to_all_and_functional_collectives_give_what_they_promise():
 def test_a_further_process_group_is_refused():
     with pytest.raises(RunFailed, match="makes a process group of its own"):
         baseline(module=OwnGroup)
-
-
-def test_the_runs_hooks_are_called_once_for_the_job(monkeypatch):
-    calls = []
-
-    def watch(name):
-        hook = getattr(DataParallelRun, name)
-
-        def watched(self, trainer, *arguments):
-            calls.append((name, trainer.global_step))
-            hook(self, trainer, *arguments)
-
-        monkeypatch.setattr(DataParallelRun, name, watched)
-
-    for name in ("on_fit_start", "on_train_batch_start", "on_train_batch_end"):
-        watch(name)
-    baseline("trainer.max_steps=1")
-    assert calls == [("on_fit_start", 0), ("on_train_batch_start", 0), ("on_train_batch_end", 1)]

@@ -8,7 +8,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.training.learner import SLOT_FILE, wanted_slot
+from dd_lightning.experiment.training.data_slots import SLOT_FILE, wanted_slot
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.exchange.unsent import hand_in
 from dd_lightning.learner.folders import Places

@@ -78,7 +78,6 @@ class MemberProcess(pl.Callback):
 
     def __init__(self, rank: int, settings: Settings, folder: Path, job: Job) -> None:
         self.module: pl.LightningModule
-        self.hook_arguments: tuple[Any, ...] = ()  # of the batch hook in which it waits
         self._rank = rank
         self._settings = settings
         self._folder = folder
@@ -164,7 +163,6 @@ class MemberProcess(pl.Callback):
         if self._work is None:
             if self._is_first_step and self._randomness is not None:
                 self._strategy.share_parameters()  # `on_train_start` may have drawn some
-            self.hook_arguments = trainer, pl_module, batch, batch_idx
             self._ranks.meet("the start of a step", None, lambda _: self._job.begin_step())
             self._work = Work()
             self._steps_before = trainer.global_step
@@ -186,9 +184,7 @@ class MemberProcess(pl.Callback):
             self._work.losses.append(loss.mean().item() * trainer.accumulate_grad_batches)
         if pl_module.automatic_optimization and trainer.global_step == self._steps_before:
             return  # more micro-batches follow
-        self.hook_arguments = trainer, pl_module, outputs, batch, batch_idx
         saves, stops = self._ranks.meet("the end of a step", self._work, self._job.end_step)
-        self.hook_arguments = ()
         self._work = None
         self._is_first_step = False
         if saves:
