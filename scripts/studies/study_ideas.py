@@ -17,7 +17,7 @@ from unittest import mock
 import torch
 from compare_optimizers import SEEDS, Row
 
-from dd_lightning.experiment.training.task import load_trained
+from dd_lightning.experiment.training.trained import load_trained
 from dd_lightning.protocol import run_state
 from dd_lightning.protocol.run_state import RoundBook
 from dd_lightning.syncer.folder import list_checkpoints

@@ -16,7 +16,7 @@ from dd_lightning import Learner
 from dd_lightning.cli import main
 from dd_lightning.commands.export_files import lightning_checkpoint
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.training.task import load_trained
+from dd_lightning.experiment.training.trained import load_trained
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.tasks.models import CausalLMModule, ClassifierModule
 from tests.socket_run import run_over_sockets

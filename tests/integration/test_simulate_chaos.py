@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.experiment.running.view import last_line
+from dd_lightning.launch.last_lines import last_line
 from dd_lightning.records import read_tape
 from tests.chaos_runs import FaultyRun, assert_accounted
 from tests.simulated_runs import Silent, prepare, settings_of, simulate

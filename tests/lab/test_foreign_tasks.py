@@ -12,7 +12,7 @@ import pytest
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 
 from dd_lightning.cli import main
-from dd_lightning.experiment.training.task import load_trained
+from dd_lightning.experiment.training.trained import load_trained
 from dd_lightning.records import read_tape
 from tests.warm_launcher import launch as launch_warm
 

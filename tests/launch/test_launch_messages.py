@@ -8,8 +8,9 @@ import sys
 
 import pytest
 
-from dd_lightning.experiment.running.view import View, result_lines
+from dd_lightning.experiment.running.view import View
 from dd_lightning.launch.commands import launch, run
+from dd_lightning.launch.last_lines import result_lines
 from dd_lightning.records.tape import TAPE, TapeWriter
 from dd_lightning.supervision.logs import DataProgress, failure_reason
 from dd_lightning.supervision.processes import Child, ChildFailed

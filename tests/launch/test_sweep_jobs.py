@@ -15,12 +15,12 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig
 
 from dd_lightning.experiment.running.finish import finish_run
-from dd_lightning.experiment.running.view import next_lines
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.task import check_task
 from dd_lightning.lab.simulate.data_parallel import DataParallelRun
 from dd_lightning.lab.simulate.run import SimulatedRun
 from dd_lightning.launch.commands import launch as app
+from dd_lightning.launch.last_lines import next_lines
 from dd_lightning.launch.sweep.folders import take, take_untrained
 from dd_lightning.launch.sweep.jobs import empty_folder
 from dd_lightning.launch.sweep.whole import SaysHowToGoOn

@@ -9,7 +9,8 @@ from dd_lightning import SettingError
 from dd_lightning.cli import main
 from dd_lightning.commands.export_sources import read_task
 from dd_lightning.errors import ExitCode
-from dd_lightning.experiment.training.task import build_module, load_trained
+from dd_lightning.experiment.training.task import build_module
+from dd_lightning.experiment.training.trained import load_trained
 from dd_lightning.lab.commands.prepare import prepare_data
 from dd_lightning.supervision.processes import scrubbed_environment
 from dd_lightning.syncer.folder import RunLocked, read_manifest

@@ -135,3 +135,21 @@ def test_a_sweep_removes_and_submits_nothing_while_slurm_is_silent(tmp_path, mon
     assert (run / "syncer" / "step-1-900.ckpt").read_text() == "days of work"
     assert (run / "keys" / "syncer.key").read_bytes() == key
     assert (tmp_path / "submitted").read_text().split() == ["7", "7"]  # of the first command
+
+
+def test_a_resume_writes_the_batch_scripts_anew(tmp_path, monkeypatch):
+    """Stored scripts name the modules of the release that wrote them."""
+    for name, text in {"sbatch": "echo 7", "squeue": "", "train.py": ""}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    monkeypatch.setattr(sys, "argv", [])
+    monkeypatch.chdir(tmp_path)
+    words = ["hydra.run.dir=run", "launcher=slurm", "launcher.wait=false"]
+    launch.main([*words, "task=script", "task.script=train.py"])
+    scripts = {file: file.read_text() for file in (tmp_path / "run" / "slurm").glob("*.sh")}
+    for file in scripts:
+        file.write_text("python -m dd_lightning.elsewhere")
+    (tmp_path / "run" / "tape.jsonl").touch()
+    launch.main([*words, "launcher.resume=last"])
+    assert len(scripts) == 3 and {file: file.read_text() for file in scripts} == scripts

@@ -12,7 +12,8 @@ import sys
 import pytest
 from rich.console import Console
 
-from dd_lightning.experiment.running.view import TableView, View, next_lines, open_view
+from dd_lightning.experiment.running.view import TableView, View, open_view
+from dd_lightning.launch.last_lines import next_lines
 from dd_lightning.records.tape import TAPE, TapeWriter
 from dd_lightning.syncer.status import StatusReport
 from tests.scripted_core import ScriptedCore

@@ -12,7 +12,8 @@ from hydra.errors import HydraException
 
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.task import is_streamed
-from dd_lightning.experiment.training.task import Trained, build_data
+from dd_lightning.experiment.training.task import build_data
+from dd_lightning.experiment.training.trained import Trained
 
 PREFIX = "task.data."
 

@@ -63,7 +63,7 @@ def main(argv: list[str] | None = None) -> int:
     """Evaluate the model and print its metrics. A wrong setting gives exit code 2."""
     arguments = parse(argv)  # before torch is imported
     from dd_lightning.experiment.training.other_data import on_other_data
-    from dd_lightning.experiment.training.task import load_trained, untrained
+    from dd_lightning.experiment.training.trained import load_trained, untrained
 
     logging.getLogger("lightning.pytorch.utilities.rank_zero").setLevel(logging.WARNING)
     try:

@@ -25,7 +25,6 @@ from dd_lightning.records.summary import read_summary, total_of
 from dd_lightning.records.tape import finite
 from dd_lightning.settings.reading import did_you_mean, read_struct
 
-JOB = "job.json"  # in the folder of a run: what the launcher records of a job of a sweep
 SPEED_UP = "speed_up"  # needs the other runs of a study, so `read_study` fills it in
 TIME_TO_LOSS = "seconds_to_loss"
 OF_MERGES = "merge."  # begins the measure of a number that the merge rule logs

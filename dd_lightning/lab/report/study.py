@@ -19,12 +19,12 @@ import yaml
 from msgspec import structs
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.run_files import JOB
 from dd_lightning.experiment.settings.study import COLUMNS, HAPPENED, LOSS, TOKENS, StudyPlan
 from dd_lightning.lab.report.code_versions import CODE, UNEDITED, have_same_code
 from dd_lightning.lab.report.grouping import SEED, UNSET, VERSION, Grouping, version_of
 from dd_lightning.lab.report.measures import (
     COSTS,
-    JOB,
     SPEED_UP,
     TIME_TO_LOSS,
     TIMES,

@@ -30,14 +30,7 @@ from dd_lightning.errors import (
 )
 from dd_lightning.experiment.run_files import JOB, claim_folder
 from dd_lightning.experiment.running.course import Outcome
-from dd_lightning.experiment.running.view import (
-    SHOWS_DETAILS,
-    View,
-    last_line,
-    next_lines,
-    open_view,
-    result_lines,
-)
+from dd_lightning.experiment.running.view import SHOWS_DETAILS, View, open_view
 from dd_lightning.experiment.settings.baseline import is_data_parallel
 from dd_lightning.experiment.settings.command_line import (
     check_command_line,
@@ -70,6 +63,7 @@ from dd_lightning.launch.clusters.cluster import RUNNING, engine_of, submit_run,
 from dd_lightning.launch.clusters.engine import NoAnswer
 from dd_lightning.launch.jobs.devices import take_gpu_for_job
 from dd_lightning.launch.jobs.starter import close_fork_server
+from dd_lightning.launch.last_lines import last_line, next_lines, result_lines
 from dd_lightning.launch.local import run_locally
 from dd_lightning.launch.resuming.own_code import MOST_MODULES, own_code, partly_read
 from dd_lightning.launch.resuming.resume import resume_run

@@ -19,12 +19,12 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf, read_write
 
 from dd_lightning.errors import ExitCode
-from dd_lightning.experiment.running.view import dashboard_lines
 from dd_lightning.experiment.settings.study import StudyPlan
 from dd_lightning.lab.report.measures import as_list, more_is_better, with_task_directions
 from dd_lightning.lab.report.stored_settings import (
     swept_names,
 )
+from dd_lightning.launch.last_lines import dashboard_lines
 from dd_lightning.launch.sweep.jobs import SWEPT
 from dd_lightning.records.tape import runs_in
 from dd_lightning.settings.overrides import setting_as_typed

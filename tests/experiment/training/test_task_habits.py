@@ -13,7 +13,8 @@ from torch.utils.data import DataLoader
 
 from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.training.task import Trained, task_validation
+from dd_lightning.experiment.training.task import task_validation
+from dd_lightning.experiment.training.trained import Trained
 from dd_lightning.lab.api import RunFailed, compose, launch, load_results
 from dd_lightning.records import read_tape
 from tests.lab.report.test_fair_studies import read

@@ -8,7 +8,7 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler, random_split
 
-from dd_lightning.experiment.training.task import load_trained
+from dd_lightning.experiment.training.trained import load_trained
 from dd_lightning.lab.api import RunFailed, launch
 from tests.experiment.training import test_task_habits as habits
 from tests.experiment.training.test_task_habits import without_figures  # noqa: F401

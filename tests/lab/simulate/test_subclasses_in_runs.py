@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from dd_lightning.algorithm.checks import CODECS
-from dd_lightning.experiment.training.task import load_trained, untrained
+from dd_lightning.experiment.training.trained import load_trained, untrained
 from dd_lightning.lab.api import launch
 from dd_lightning.records import read_tape
 from tests.experiment.training.test_task_habits import configured, without_figures  # noqa: F401

@@ -12,7 +12,7 @@ from statistics import mean
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.experiment.training.task import load_trained
+from dd_lightning.experiment.training.trained import load_trained
 from dd_lightning.syncer.history import read_history
 from dd_lightning.transport.addresses import free_pair
 from tests.pages import DOCS, arguments_of

@@ -24,7 +24,8 @@ import torch
 import yaml
 from PIL import Image, ImageDraw
 
-from dd_lightning.experiment.training.task import build_data, load_trained
+from dd_lightning.experiment.training.task import build_data
+from dd_lightning.experiment.training.trained import load_trained
 from dd_lightning.records import read_tape
 from dd_lightning.tasks.text.docstrings import docs_documents
 from dd_lightning.tasks.vision import openmoji

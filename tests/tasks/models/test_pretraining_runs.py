@@ -14,7 +14,7 @@ from PIL import Image
 
 from dd_lightning.cli import main
 from dd_lightning.experiment.settings.tree import check_settings
-from dd_lightning.experiment.training.task import load_trained
+from dd_lightning.experiment.training.trained import load_trained
 from dd_lightning.lab.commands.estimate_model import trained_tensors
 from dd_lightning.lab.report.page import report_run
 from dd_lightning.records.tape import read_evaluations, read_events
