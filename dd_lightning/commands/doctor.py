@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import importlib.metadata
-import inspect
 import json
 import os
 import platform
@@ -31,6 +30,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.extras import how_to_install
 from dd_lightning.host.gpus import about_unusable_gpus, sign_of_gpus, usable_gpus
 from dd_lightning.protocol.config import Timeouts
+from dd_lightning.settings.fields import fields_of
 from dd_lightning.supervision.processes import THREAD_VARIABLES
 
 ENGINES = {  # its command, and what it is for
@@ -119,9 +119,11 @@ def packages() -> dict[str, list[str]]:
 
 def timeouts() -> dict[str, dict[str, Any]]:
     """Default seconds and meaning of every timeout, read from `Timeouts` itself."""
-    meanings = re.findall(r"^    (\w+): float.*?  # (.+)$", inspect.getsource(Timeouts), re.M)
     default = Timeouts(queue=Timeouts().queue_s, recovery=Timeouts().recovery_s)
-    return {name: {"seconds": getattr(default, name), "meaning": text} for name, text in meanings}
+    return {
+        name: {"seconds": getattr(default, name), "meaning": field.help}
+        for name, field in fields_of(Timeouts).items()
+    }
 
 
 def _version(package: str) -> str | None:

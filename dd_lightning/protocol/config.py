@@ -286,7 +286,7 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """One attempt to look up the syncer at its address may take this long."""
     queue: WaitOr0 | None = None
     """If nobody trains, an unfinished run waits this long for its planned learners. `null` means
-    `launcher.queue_s`."""
+    `launcher.queue_s`, and a day for a syncer that you start yourself."""
     recovery: Wait | None = None
     """A recovery merge waits this long for the sites with most of the tokens. `null` means at most
     1800."""

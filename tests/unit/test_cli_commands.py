@@ -82,7 +82,10 @@ FOREIGN = [
     ("[1,2]\n", "line 1 is damaged"),
     ("\x00\n", "line 1 is damaged"),
     ('{"event":"merge","t_s":0}\n', "line 1 is damaged"),
-    (f"{json.dumps(RUN | {'config': {'task': {}}})}\n{json.dumps(LAYOUT)}\n", "mode is missing"),
+    (
+        f"{json.dumps(RUN | {'config': {'task': {}}})}\n{json.dumps(LAYOUT)}\n",
+        "algorithm is missing",
+    ),
 ]
 
 
@@ -97,11 +100,11 @@ def test_a_foreign_tape_is_refused_and_not_called_unequal(text, said, capsys, tm
 def test_a_configuration_of_another_version_is_refused_too(capsys, tmp_path):
     with initialize_config_module("dd_lightning.conf", version_base="1.3"):
         config: Any = OmegaConf.to_container(compose("config", ["mode=simulate"]), resolve=True)
-    del config["simulate"]["restart_s"]
+    config["simulate"]["reboot_s"] = 4.0
     rows = [RUN | {"config": config}, LAYOUT]
     (tmp_path / "tape.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     assert main(["replay", str(tmp_path)]) == 2
-    assert "simulate.restart_s is missing" in capsys.readouterr().err
+    assert "simulate.reboot_s is not a setting" in capsys.readouterr().err
 
 
 def test_full_errors_can_be_asked_for(monkeypatch):

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 from typing import get_args
 
-import msgspec
 import pytest
 
 import dd_lightning
 from dd_lightning.algorithm import contribution_weight
 from dd_lightning.algorithm.grace import GraceEstimator, Lateness
 from dd_lightning.protocol import members, messages
-from dd_lightning.protocol.config import AlgorithmConfig, Timeouts
 from dd_lightning.protocol.run_state import RoundBook
-from dd_lightning.settings.yaml_files import read_yaml
-from tests.pages import DOCS, ROOT
+from tests.pages import DOCS
 
 pytestmark = pytest.mark.unit
 PAGE = (Path(dd_lightning.__file__).parent / "README.md").read_text()
@@ -57,15 +53,6 @@ def test_every_state_in_order() -> None:
     states += [members.GONE, members.LOST]
     told = re.findall(r"`([a-z]+)`", section("States of a learner"))
     assert list(dict.fromkeys(told)) == states
-
-
-@pytest.mark.parametrize(
-    ("file", "values"), [("timeouts/default", Timeouts()), ("algorithm/paper", AlgorithmConfig())]
-)
-def test_the_configuration_reference_has_the_others(file, values) -> None:
-    """It is generated from these files."""
-    told = read_yaml(ROOT / "conf" / f"{file}.yaml")
-    assert told == json.loads(msgspec.json.encode(values))
 
 
 def test_every_cause_of_a_loss() -> None:

@@ -72,7 +72,7 @@ def check_command_line(words: Sequence[str]) -> None:
             raise SettingError(
                 f"{key} is given {len(values)} times in a row, from {values[0]!r} to "
                 f"{values[-1]!r}; allowed: once. If the shell has expanded a brace list, quote it "
-                f"twice: {quoted_twice(key, 'part-{000..099}.tar')}"
+                f"twice: {setting_as_typed(key, 'part-{000..099}.tar')}"
             )
 
 
@@ -106,8 +106,3 @@ def check_run_folder(setting: str, folder: str) -> None:
     if is_url(folder):
         fix = "For a copy of the run in a bucket, add launcher.mirror=URL."
         raise refuse(setting, folder, "a path on a disk, no URL", fix)
-
-
-def quoted_twice(key: str, value: str) -> str:
-    """Return `KEY=VALUE`, quoted so that both the shell and Hydra leave the value alone."""
-    return setting_as_typed(key, value)

@@ -162,8 +162,9 @@ def parse_listen(listen: str, is_local: bool = True) -> tuple[str, int]:
     return host, int(port)
 
 
-def check_port_is_free(host: str, port: int, syncers: int) -> None:
+def check_port_is_free(listen: str, syncers: int) -> None:
     """Each syncer takes two ports, from this one on."""
+    host, port = parse_listen(listen)
     for taken in range(port, port + PORTS_A_SYNCER * syncers) if port else ():
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -171,7 +172,7 @@ def check_port_is_free(host: str, port: int, syncers: int) -> None:
                 probe.bind((host, taken))
             except OSError as error:
                 raise SettingError(
-                    f"launcher.listen is 'tcp://{host}:{port}', but port {taken} cannot be "
+                    f"launcher.listen is {listen!r}, but port {taken} cannot be "
                     f"listened on ({error.strerror}); allowed: a port that is free like the one "
                     "after it, or 0 for any."
                 ) from error

@@ -16,10 +16,10 @@ from omegaconf.errors import (
 )
 
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.settings.command_line import quoted_twice
 from dd_lightning.experiment.settings.network import LINK_SETTINGS, WanProfile
 from dd_lightning.extras import SWEEP_CHOICES
 from dd_lightning.settings.nested import flatten
+from dd_lightning.settings.overrides import setting_as_typed
 from dd_lightning.settings.reading import did_you_mean
 
 WHOLE_FILES = ("experiment", "arm", "method", "condition")  # groups whose files set any setting
@@ -65,7 +65,7 @@ def one_line(error: BaseException) -> str:
         key, _, value = error.override.partition("=")
         return (
             f"{key} is {value!r}, which Hydra cannot read. A brace list, and text with a space or "
-            f"one of , = ( ) [ ] {{ }}, needs quotes twice: {quoted_twice(key, value)}"
+            f"one of , = ( ) [ ] {{ }}, needs quotes twice: {setting_as_typed(key, value)}"
         )
     key_errors = (ConfigKeyError, ConfigAttributeError)
     cause: BaseException | None = error

@@ -13,11 +13,7 @@ from typing import Any
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.settings.fields import (
-    Derived,
-    Spelled,
-    fields_of,
-)
+from dd_lightning.settings.fields import Derived, Spelled, fields_of
 from dd_lightning.settings.nested import set_value, value_at
 from dd_lightning.settings.reading import check_keys, warn
 from dd_lightning.stored.settings import FORMAT

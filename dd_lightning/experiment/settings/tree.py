@@ -18,12 +18,7 @@ from dd_lightning.experiment.settings.baseline import is_data_parallel
 from dd_lightning.experiment.settings.chaos import FaultPlan
 from dd_lightning.experiment.settings.defaults import defaults_of_launch
 from dd_lightning.experiment.settings.experiment import Experiment
-from dd_lightning.experiment.settings.launcher import (
-    LAST,
-    Launcher,
-    check_port_is_free,
-    parse_listen,
-)
+from dd_lightning.experiment.settings.launcher import LAST, Launcher, check_port_is_free
 from dd_lightning.experiment.settings.loggers import CSV, completed
 from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.overrides import check_overrides, check_site
@@ -86,11 +81,11 @@ class Settings:
     @property
     def proxied(self) -> bool:
         """Whether learners reach the syncer through the proxy."""
-        return self.network.needs_proxy or self.faults.needs_proxy
+        return self.syncer.proxied
 
     @property
     def learner_ids(self) -> list[str]:
-        """ "0" to "M-1", or the names of the planned sites."""
+        """The learners' numbers from 0, or the names of the planned sites."""
         return list(self.syncer.planned or map(str, range(self.experiment.learners)))
 
     @property
@@ -150,7 +145,7 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
     for name, site in experiment.sites.items():
         check_site(values, name, site)
     if launcher.is_local:
-        check_port_is_free(*parse_listen(launcher.listen), experiment.syncers)
+        check_port_is_free(launcher.listen, experiment.syncers)
     values["logger"] = completed(experiment.logger or {}, launcher)
     if experiment.is_simulated:
         experiment.joins_and_leaves()

@@ -68,12 +68,13 @@ def main(argv: list[str] | None = None) -> None:
     arguments = parser.parse_args(argv)
     if "DD_SYNCER" not in os.environ:
         parser.error("DD_SYNCER is not set; give the syncer's address or the run folder")
-    values = read_stored(arguments.config)
+    advice = "give the config.yaml in the folder of a `dd-lightning launch`."
+    try:
+        values = read_stored(arguments.config)
+    except SettingError as error:
+        raise SettingError(f"{error} If it is no run's file, {advice}") from error
     if not {"learner", "task", "trainer"} <= values.keys():
-        raise SettingError(
-            f"{arguments.config} does not hold an experiment's settings; give the config.yaml in "
-            "the folder of a `dd-lightning launch`."
-        )
+        raise SettingError(f"{arguments.config} does not hold an experiment's settings; {advice}")
     mask_output(values)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     folder = arguments.config.absolute().parent / "learners" / arguments.learner

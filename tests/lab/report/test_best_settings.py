@@ -8,8 +8,8 @@ import pytest
 from omegaconf import DictConfig
 
 from dd_lightning.errors import SettingError
-from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.lab.report.aim_view import shown_of
+from dd_lightning.lab.report.measures import check_study
 from dd_lightning.lab.report.stored_rows import read_rows
 from dd_lightning.lab.report.study import groups_csv, runs_csv
 from dd_lightning.lab.report.study_report import draw_pareto, render_study
@@ -112,7 +112,7 @@ def test_the_sweeps_objective_is_the_first_measure(tmp_path):
 @pytest.mark.parametrize("words", ["+task.maximize=f1", "+task.maximize=[f1] +task.minimize=[f1]"])
 def test_a_tasks_wrong_direction_is_refused_before_the_run(words):
     with pytest.raises(ValueError, match=r"task\.maximize .*; allowed"):
-        check_settings(resolved(*words.split()))
+        check_study(resolved(*words.split()))
 
 
 def test_a_text_stays_a_text_in_a_spreadsheet_and_is_read_back(tmp_path):
