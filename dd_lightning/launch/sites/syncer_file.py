@@ -17,6 +17,7 @@ import msgspec
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.experiment.run_files import KEYS
 from dd_lightning.experiment.settings.tree import Settings
+from dd_lightning.files import write_atomically
 from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.launch.sites.site_file import FOLDER, write_private
 from dd_lightning.settings.reading import read_struct
@@ -162,7 +163,7 @@ def _command(file: SyncerFile, path: Path, folder: Path, settings: Sequence[str]
     """Write what the syncer reads, and return its command line."""
     make_private_folder(folder)
     write_private(folder / SYNCER_CONFIG, file.settings)
-    write_private(folder / ALLOWED_FILE, {"allowed": {}})  # it gets the first syncer's list
+    write_atomically(folder / ALLOWED_FILE, "allowed: {}\n")  # it gets the first syncer's list
     dialled = parse_address(file.address)
     everywhere = "::" if ":" in dialled.host else "0.0.0.0"  # its address may be that of a NAT
     listen = str(dialled if is_loopback(dialled.host) else Address(everywhere, dialled.port))

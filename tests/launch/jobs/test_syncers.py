@@ -1,5 +1,8 @@
 """What `syncers=N` makes of ports, folders, site files and jobs. Nothing is started."""
 
+from pathlib import Path
+from unittest.mock import Mock
+
 import pytest
 
 from dd_lightning.errors import SettingError
@@ -9,8 +12,10 @@ from dd_lightning.launch.clusters.exit_codes import code_file
 from dd_lightning.launch.clusters.head import HeadPlace
 from dd_lightning.launch.clusters.syncer_job import syncer_options
 from dd_lightning.launch.jobs.syncers import syncer_arguments
+from dd_lightning.launch.sites import syncer_file
 from dd_lightning.syncer.settings import parse
-from tests.sites import write_run
+from dd_lightning.transport.keys import load_syncer_keys
+from tests.sites import settings_of, write_run
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit
@@ -79,3 +84,15 @@ def test_the_head_expects_learners_until_all_jobs_have_ended_also_added_ones(tmp
     for text, expects in (("", True), ("0\n", False)):
         code_file(tmp_path, "learner 7").write_text(text)
         assert head.expects_learners() == expects
+
+
+def test_a_further_syncer_can_read_the_keys_that_join_gives_it(tmp_path, monkeypatch):
+    words = ("syncers=2", "launcher.other_syncers=['tcp://127.0.0.2:7']")
+    write_run(tmp_path, ["oslo"], *words)
+    syncer_file.write_syncer_files(tmp_path, settings_of(["oslo"], *words))
+    monkeypatch.setattr(syncer_file, "Child", child := Mock())
+    child.return_value.configure_mock(exit_code=lambda: 0, ending=str, bytes_moved=lambda: (0, 0))
+    assert syncer_file.run_syncer(tmp_path / "sites/syncer-1.key", tmp_path / "far", [], True) == 0
+    command = child.call_args.args[1]
+    key, allow = (Path(command[command.index(flag) + 1]) for flag in ("--key", "--allow"))
+    assert load_syncer_keys(key, allow).public
