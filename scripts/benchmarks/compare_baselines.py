@@ -21,8 +21,8 @@ from typing import Any
 import lightning.pytorch as pl
 import yaml
 
-from dd_lightning.experiment.training.task import build_data, build_module, validation_trainer
-from dd_lightning.experiment.training.validation import VALIDATION_LOSS
+from dd_lightning.experiment.training.task import build_data, build_module
+from dd_lightning.experiment.training.validation import VALIDATION_LOSS, validation_trainer
 from dd_lightning.records.summary import compare_bytes, format_bytes
 
 KINDS = ("decoupled", "single learner", "M times the batch")

@@ -12,7 +12,8 @@ import torch
 from dd_lightning.experiment.settings.learner import data_share
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.learner import train
-from dd_lightning.experiment.training.task import check_task, validation_trainer
+from dd_lightning.experiment.training.task import check_task
+from dd_lightning.experiment.training.validation import validation_trainer
 from dd_lightning.host.disks import is_on_network_disk
 from dd_lightning.launch.jobs.devices import deal_gpus
 from dd_lightning.launch.sweep import folders
