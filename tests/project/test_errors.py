@@ -7,13 +7,13 @@ import pytest
 
 from dd_lightning import SettingError
 from dd_lightning.cli import main
-from dd_lightning.commands.export_sources import read_task
 from dd_lightning.errors import ExitCode
 from dd_lightning.experiment.training.task import build_module
 from dd_lightning.experiment.training.trained import load_trained
 from dd_lightning.lab.commands.prepare import prepare_data
 from dd_lightning.supervision.processes import scrubbed_environment
 from dd_lightning.syncer.folder import RunLocked, read_manifest
+from dd_lightning.syncer.opening import open_run
 from dd_lightning.tasks.data.fetch import FetchError, Inaccessible
 from tests.pages import DOCS, ROOT
 
@@ -152,7 +152,7 @@ def test_a_damaged_file_of_a_run_is_named(junk, tmp_path, capsys):
         (line,) = capsys.readouterr().err.splitlines()
         assert file in line
     with pytest.raises(SettingError, match=r"config\.yaml"):
-        read_task(tmp_path / "config.yaml")
+        _ = open_run(tmp_path).settings
 
 
 @pytest.mark.parametrize("typo", ["task=txet", "task.data.origin=docs", "task.data.source=dcos"])
