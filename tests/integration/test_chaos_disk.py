@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from dd_lightning.experiment.settings.chaos import may_mount
-from dd_lightning.experiment.training.faults.orders import resume
 from dd_lightning.lab.chaos.injector import SmallDisk
 from dd_lightning.supervision.processes import pause
 
@@ -74,4 +73,3 @@ def test_a_paused_process_goes_on_by_itself():
                 times.append(float(child.stdout.readline()))
         finally:
             child.kill()
-    resume(child.pid)  # it has gone: no error

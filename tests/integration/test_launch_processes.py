@@ -134,3 +134,5 @@ def test_a_paused_child_can_be_let_go_on_early(start):
     until(lambda: psutil.Process(child.pid).status() == psutil.STATUS_STOPPED)
     child.resume()
     until(lambda: "ready" in child.tail())
+    child.kill()
+    child.resume()  # it has gone, which is no error
