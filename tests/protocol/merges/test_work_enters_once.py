@@ -113,4 +113,4 @@ def test_a_run_into_which_no_step_enters_has_failed():
 
 def test_the_toy_notices_what_mixing_did():
     specs = [Spec(steps=STEPS, latency=0.02, transfer=12.0) for _ in range(2)]
-    assert CountingFleet(specs, apply="mix").times_merged().max() > 1.2
+    assert CountingFleet(specs, apply="mix", mix_alpha=0.8).times_merged().max() > 1.2
