@@ -11,11 +11,7 @@ from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.defaults.presets import PRESETS
-from dd_lightning.settings.fields import (
-    Seconds,
-    defaults_of,
-    fields_of,
-)
+from dd_lightning.settings.fields import Seconds, defaults_of, fields_of
 from dd_lightning.settings.nested import value_at
 from dd_lightning.settings.reading import check_keys, read_struct, warn
 

@@ -9,13 +9,7 @@ from msgspec import Struct
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.experiment.settings.site_settings import DATA_FILES, Share
-from dd_lightning.settings.fields import (
-    OF_A_SITE,
-    AtLeast1,
-    Derived,
-    May,
-    Seconds,
-)
+from dd_lightning.settings.fields import OF_A_SITE, AtLeast1, Derived, May, Seconds
 from dd_lightning.settings.nested import merged
 
 GROUPS = ("ddp", "fsdp", "fsdp2")  # learner.name: learners of several ranks

@@ -12,13 +12,7 @@ from msgspec import Struct
 from dd_lightning.experiment.settings.baseline import DataParallel
 from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.settings.site_settings import Site
-from dd_lightning.settings.fields import (
-    Field,
-    Keys,
-    May,
-    Spelled,
-    fields_of,
-)
+from dd_lightning.settings.fields import Field, Keys, May, Spelled, fields_of
 
 
 def _walk(struct: type[Struct], prefix: str = "") -> Iterator[tuple[str, Field]]:

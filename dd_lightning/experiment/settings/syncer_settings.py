@@ -42,14 +42,6 @@ def stored_key(key: str) -> str:
     return ALIASES.get(name, key) if group == GROUP else key
 
 
-def syncer_key(key: str) -> str | None:
-    """Return the syncer's name for a stored key, or None where the syncer does not read it."""
-    group, _, name = key.partition(".")
-    if group in (GROUP, *SHARED):
-        return name if group == GROUP else key
-    return ({alias: field for field, alias in ALIASES.items()} | {MAX_STEPS: "max_steps"}).get(key)
-
-
 def with_stored_keys(values: Mapping[str, Any]) -> dict[str, Any]:
     """Check the `syncer.*` keys, and return a copy with aliased values moved to their aliases."""
     result = copy.deepcopy(dict(values))

@@ -18,7 +18,7 @@ from dd_lightning.experiment.settings.launcher import JOB_OPTIONS
 from dd_lightning.experiment.settings.learner import data_share
 from dd_lightning.experiment.settings.permissions import keys_with
 from dd_lightning.experiment.settings.site_settings import OVERRIDABLE, Site, parse_entry
-from dd_lightning.experiment.settings.syncer_settings import syncer_key
+from dd_lightning.experiment.settings.syncer_settings import GROUP, MAX_STEPS, OF_SYNCER
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.learner import train
 from dd_lightning.experiment.training.steering import STEERABLE
@@ -86,7 +86,8 @@ def test_every_accepted_setting_has_a_case():
     assert of_a_site == {*RANKS, *ARGUMENTS, *ROUTE, *SSH, *ENGINES}
     cases = [*ARGUMENTS, *HOME, *SYNCER, *JOBS, *(f"launcher.learner.{one}" for one in JOB_OPTIONS)]
     cases += [*FROZEN, *STEERABLE, *OTHER_SYNCERS]
-    changeable = [key for key in keys_with(May.RESUME) if syncer_key(key) is None]
+    of_syncer = (GROUP, MAX_STEPS, *OF_SYNCER)
+    changeable = [key for key in keys_with(May.RESUME) if not is_below(key, of_syncer)]
     others = [key for key in changeable if not any(is_below(one, [key]) for one in cases)]
     # test_takeover.py uses the first, and the evaluator reads the others from config.yaml.
     assert [key for key in others if not key.startswith("evaluate.")] == ["launcher.recovery_key"]
