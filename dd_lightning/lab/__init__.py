@@ -1,6 +1,4 @@
-"""The experiment kit: launches, networks, faults, simulations and reports. It imports the library
-(`algorithm protocol transport records learner syncer`), never the other way round.
-"""
+"""What only experiments need: emulated networks, faults, simulations and reports."""
 
 from __future__ import annotations
 

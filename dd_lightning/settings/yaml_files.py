@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from yaml._yaml import CParser
 from yaml.composer import Composer
 from yaml.constructor import SafeConstructor
-from yaml.cyaml import CParser
 from yaml.resolver import Resolver
 
 from dd_lightning.errors import SettingError
@@ -159,7 +159,7 @@ class _Loader(Composer, CParser, SafeConstructor, Resolver):
         self._depth = self._values = self._characters = 0
 
     def compose_node(self, parent: Any, index: Any) -> Any:
-        event = self.peek_event()
+        event: Any = self.peek_event()
         if isinstance(event, yaml.AliasEvent):
             node = super().compose_node(parent, index)
             self._count_expanded(node, self._depth, event.start_mark)
@@ -231,7 +231,7 @@ _Loader.yaml_implicit_resolvers = {
 }
 for _tag, _pattern in _NUMBERS.items():
     _Loader.add_implicit_resolver(_tag, re.compile(rf"(?:{_pattern})\Z"), list("-+.0123456789"))
-_Loader.add_constructor(f"{_TAG}int", _Loader.construct_integer)
+_Loader.yaml_constructors = _Loader.yaml_constructors | {f"{_TAG}int": _Loader.construct_integer}
 
 
 def write_stored(path: Path, values: Mapping[str, Any]) -> None:

@@ -41,19 +41,19 @@ def test_the_file_tree_is_true():
 
 
 def test_a_package_imports_only_those_above_it_in_the_architecture():
-    rows = re.findall(r"^\| `([a-z_/]+)/` \|", ARCHITECTURE.read_text(), re.MULTILINE)
-    order = list(dict.fromkeys(rows))  # a later table names some of them again
+    order = re.findall(r"^\| `([a-z_/]+)/` \|", ARCHITECTURE.read_text(), re.MULTILINE)
     package = ROOT / "dd_lightning"
     there = [
         p.parent for p in package.rglob("__init__.py") if p.parent not in (package, package / "lab")
     ]
     assert sorted(order) == sorted(str(folder.relative_to(package)) for folder in there)
-    for name in set(order) - {"compatibility"}:  # which forwards to wherever a name is now
+    for name in order:
         for file in (package / name).glob("*.py"):
             for imported in imports(file):
                 holders = [one for one in order if f"{imported}.".startswith(dotted(one))]
-                if holders and not holders[-1].startswith(f"{name}/"):  # it may use its own folders
-                    assert order.index(holders[-1]) <= order.index(name), (file, imported)
+                holder = max(holders, key=len, default=name)
+                if not holder.startswith(f"{name}/"):  # it may use its own folders
+                    assert order.index(holder) <= order.index(name), (file, imported)
 
 
 def dotted(folder: str) -> str:
