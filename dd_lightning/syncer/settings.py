@@ -22,7 +22,7 @@ from dd_lightning.protocol.config import AUTO, SyncerConfig
 from dd_lightning.protocol.defaults.presets import PRESETS
 from dd_lightning.records.tape import SUMMARY, TAPE
 from dd_lightning.settings.yaml_files import parse_yaml, read_checked
-from dd_lightning.stored.settings import migrate_given
+from dd_lightning.stored.settings import FORMAT, migrate_given
 from dd_lightning.syncer.flags import make_parser
 from dd_lightning.syncer.folder import (
     EPOCH,
@@ -187,7 +187,7 @@ def _load(given: dict[str, Any]) -> SyncerConfig:
     algorithm = given.get("algorithm") or {}
     if isinstance(algorithm, dict):
         algorithm = {"preset": AUTO, **algorithm}
-    return check_config(SyncerConfig.load({**given, "algorithm": algorithm}))
+    return check_config(SyncerConfig.load({"format": FORMAT, **given, "algorithm": algorithm}))
 
 
 def check_config(config: SyncerConfig) -> SyncerConfig:

@@ -52,3 +52,13 @@ def test_what_an_earlier_start_was_given_is_migrated_beside_a_file_of_today(tmp_
     write_stored(file := tmp_path / "syncer.yaml", SyncerConfig(learners=3).to_dict())
     settings = parse(["--run-dir", str(tmp_path), "--config", str(file), "--shard", "1/2"])
     assert settings.resume and settings.config.learners == 3
+
+
+def test_a_former_key_is_migrated_in_a_file_but_refused_when_typed(tmp_path):
+    (tmp_path / "syncer.yaml").write_text("algorithm: {auto_version: 2}")
+    folder = ["--run-dir", str(tmp_path / "run")]
+    assert (
+        parse([*folder, "--config", str(tmp_path / "syncer.yaml")]).config == parse(folder).config
+    )
+    with pytest.raises(ValueError, match="auto_version"):
+        parse([*folder, "algorithm.auto_version=2"])
