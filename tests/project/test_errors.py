@@ -21,7 +21,7 @@ pytestmark = pytest.mark.unit
 PAGE = (DOCS / "reference/environment.md").read_text().partition("## Exit codes")[2]
 VARIABLE = r"\bDD_[A-Z_]+"
 FIRST_CALLS = {
-    "learner config.yaml --learner 0": "dd_lightning.experiment.training.learner._stored_settings",
+    "learner config.yaml --learner 0": "dd_lightning.experiment.training.learner.make_parser",
     "syncer": "dd_lightning.syncer.command.parse",
     "launch hydra/job_logging=none hydra/hydra_logging=none": (
         "dd_lightning.launch.commands.launch.run_experiment"
@@ -112,6 +112,7 @@ def test_streamed_data_is_not_prepared(tmp_path):
 
 def test_damaged_files_of_a_run_are_named(tmp_path):
     (tmp_path / "cuts").mkdir()
+    (tmp_path / "syncer").mkdir()
     for name in ("config.yaml", "cuts/c1.json"):
         (tmp_path / name).write_bytes(b"\x80")
     with pytest.raises(SettingError, match=r"config\.yaml cannot be read"):

@@ -83,7 +83,7 @@ def load_trained(path: Path, run: Path | None = None) -> Trained:
     folder = run or (path if path.is_dir() else _run_of(path))
     if not (values := open_run(folder).settings):
         raise SettingError(
-            f"{folder} has no {CONFIG}; allowed: a run folder of `dd-lightning launch`."
+            f"{folder} has no {CONFIG} of a run; allowed: a run folder of `dd-lightning launch`."
         )
     if path.is_dir() and list_checkpoints(open_run(path).checkpoints):
         theta = read_whole(open_run(path).checkpoint())
