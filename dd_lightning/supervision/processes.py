@@ -174,7 +174,7 @@ class Child(Process):
     Args:
         log: gets stdout and stderr, after what earlier processes have written there.
         keep_stdin: the child gets a pipe, for `tell` and `close_stdin`.
-        forks: the server that forks it. Without one, it is a new process.
+        forks: the server that forks it. Without a living one, it is a new process.
         ends_by: the signal that `terminate` sends.
     """
 
@@ -197,7 +197,7 @@ class Child(Process):
         with open(log, "ab") as out:
             self._log_start = out.seek(0, os.SEEK_END)
             self._process: subprocess.Popen[bytes] | Fork
-            if forks is not None:
+            if forks is not None and forks.is_running():
                 self._process = forks.start(command, environment, out, keep_stdin)
             else:
                 self._process = subprocess.Popen(

@@ -134,3 +134,12 @@ print("pid", Child("x", [*PYTHON, "wait.py"], Path("x.log"), {{}}, forks=server)
     os.kill(launcher.pid, signal.SIGKILL)
     until(lambda: not fork.is_running() or fork.status() == psutil.STATUS_ZOMBIE)
     launcher.kill()
+
+
+def test_a_process_still_starts_once_the_server_has_died(tmp_path):
+    server = ForkServer([], scrubbed_environment(1))
+    server.close()
+    command = [*PYTHON, "-c", "raise SystemExit(7)"]
+    child = Child("late", command, tmp_path / "log", scrubbed_environment(1), forks=server)
+    until(child.has_ended)
+    assert child.exit_code() == 7
