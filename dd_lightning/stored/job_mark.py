@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.checksums import read_json
+from dd_lightning.stored.settings import FORMAT
 from dd_lightning.version import __version__
 
 
@@ -32,7 +33,10 @@ def other_release(folder: Path) -> str:
     found.add(job.get("version", "0.1.0"))  # which did not say so
     if (folder / "job.sha256").exists():
         found.add("0.2.0")
-    return max(found - {__version__}, key=_numbers, default="")
+    # The fingerprint of settings in another format is another release's, whatever its number.
+    if job.get("format") == FORMAT or job.get("version") != __version__:
+        found.discard(__version__)
+    return max(found, key=_numbers, default="")
 
 
 def _numbers(release: str) -> list[int]:

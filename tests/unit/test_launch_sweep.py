@@ -149,7 +149,7 @@ def test_optuna_is_given_objectives_of_skipped_jobs_too(launch, runs, tmp_path):
     assert again == first and len(runs.played) == 2 and said.count("skipped: ") == 2
 
 
-@pytest.mark.parametrize("version", ["0.1.0", "0.2.0"])
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0", "0.9.0"])
 def test_an_earlier_sweep_keeps_its_finished_jobs_and_loses_nothing(
     launch, runs, tmp_path, capsys, version
 ):

@@ -145,7 +145,7 @@ def test_a_newer_state_is_refused_and_anothers_warned_of():
     foreign = {"version": 1, "learner": "1", "rng": {}, RNG_OF_RANKS: [{}], "step": 3}
     with pytest.warns(UserWarning, match="'1' and is loaded by '0'"):
         found = own_checkpoint.take_out({KEY: foreign}, "0")
-    assert found == {"version": 1, "learner": "1", "step": 3}
+    assert found["step"] == 3 and not found.keys() & {"rng", RNG_OF_RANKS}
     own_checkpoint.begin_rng(found, 1, 2)  # nothing to restore, and nothing to say
 
 

@@ -22,6 +22,8 @@ STATUS = {
     "tokens_merged": 1_234_567,
     "warnings": ["older", "[bold]newest"],
     "validation_loss": 3.21,
+    "bytes_up": 2**20,
+    "bytes_down": 512,
     "learners": {
         "0": {
             "state": "training",

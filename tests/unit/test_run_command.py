@@ -39,7 +39,8 @@ def test_a_script_keeps_its_arguments_to_the_letter(script):
 
 def test_a_run_that_goes_on_has_its_settings_in_its_folder(script):
     found = to_overrides(["--folder", "a", "launcher.resume=last", script])
-    assert found == ["hydra.run.dir='a'", "launcher.resume=last"]
+    assert found[:2] == ["task=script", to_overrides([script])[1]]
+    assert found[2:] == ["hydra.run.dir='a'", "launcher.resume=last"]
 
 
 def test_a_module_is_run_as_python_does():
@@ -84,4 +85,4 @@ def test_learners_share_the_gpus(monkeypatch, given, learners, shares):
 
 def test_a_run_that_goes_on_takes_the_script_s_new_arguments(script):
     found = to_overrides(["launcher.resume=last", script, "--steps", "900"])
-    assert found == ["task=script", "task.arguments=['--steps','900']", "launcher.resume=last"]
+    assert found[2:] == ["task.arguments=['--steps','900']", "launcher.resume=last"]

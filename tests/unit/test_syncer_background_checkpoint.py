@@ -20,6 +20,7 @@ from dd_lightning.syncer.module import RoundStream
 from dd_lightning.syncer.run import make_trainer
 from dd_lightning.theta import parameters_sha256, read_checkpoint, stored_extra
 from tests.file_limits import limiter
+from tests.scripted_core import ScriptedCore
 from tests.syncer_jobs import config_of, contribution, job, layout_of, module_of, values_of
 
 pytestmark = pytest.mark.unit
@@ -38,7 +39,7 @@ def merges(config, *versions: int) -> list[Merge]:
 
 
 def write(number: int) -> WriteCheckpoint:
-    return WriteCheckpoint({"epoch": 1, "merges": number})
+    return WriteCheckpoint(ScriptedCore(1).core.state() | {"merges": number})
 
 
 def stream_of(*jobs) -> RoundStream:

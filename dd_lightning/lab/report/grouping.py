@@ -100,7 +100,9 @@ class Grouping:
 
         def distinct_values(name: str) -> set[str]:
             counted = (settings for settings in stored if name in settings or not shared_only)
-            return {repr(settings.get(name, UNSET)) for settings in counted}
+            values = (settings.get(name, UNSET) for settings in counted)
+            # 5 and 5.0 are one value.
+            return {repr(int(v) if isinstance(v, float) and v.is_integer() else v) for v in values}
 
         return [
             name

@@ -108,7 +108,7 @@ def to_overrides(argv: Sequence[str]) -> list[str]:
         overrides += [f"launcher.threads_per_process={threads}"]
     if any(one.startswith("launcher.resume=") for one in settings):
         # the run's folder has them; only the script's arguments may change
-        overrides = [overrides[0], overrides[2]] if arguments else []
+        overrides = overrides[: 3 if arguments else 2]
     for name in ("network", "chaos", "launcher"):
         value = getattr(given, name)
         overrides += [] if value is None else [f"{name}={value}"]

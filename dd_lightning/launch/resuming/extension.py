@@ -8,6 +8,7 @@ run's own `config.yaml`, whatever today's defaults are. `permissions.py` says wh
 from __future__ import annotations
 
 import copy
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,8 @@ from dd_lightning.syncer.folder import CONFIG, SYNCER_CONFIG
 from dd_lightning.syncer.opening import open_run
 
 ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
+SCRIPT = "task.script"
+REFERENCE = re.compile(r"(?<!\\)\$\{([\w.]+)\}")  # an interpolation of another setting
 AUTOMATIC = tuple(f"algorithm.{name}" for name in automatic.NAMES)
 
 
@@ -41,7 +44,8 @@ def changes_in(overrides: Iterable[str], given: Mapping[str, Any]) -> dict[str, 
     Args:
         given: the configuration that Hydra has composed of these overrides.
     """
-    named = {key: value_at(given, key) for override in overrides for key in _keys_of(override)}
+    setting = (override for override in overrides if not override.startswith("~"))
+    named = {key: value_at(given, key) for override in setting for key in _keys_of(override)}
     return {stored_key(key): value for key, value in named.items() if is_changeable(key)}
 
 
@@ -111,6 +115,32 @@ def refuse_unknown(
                 raise SettingError(
                     f"{key} is no setting of this run, and a resume cannot add it. Check its "
                     f"spelling against the run's {CONFIG}, or leave it out."
+                )
+
+
+def refuse_misleading(
+    overrides: Iterable[str], given: Mapping[str, Any], stored: Mapping[str, Any]
+) -> None:
+    """Raise SettingError where the run would go on with something else than the command says."""
+    for override in overrides:
+        keys = list(_keys_of(override))
+        named = value_at(given, SCRIPT)
+        own = value_at(stored, SCRIPT)
+        if SCRIPT in keys and Path(str(named)).resolve() != Path(str(own)).resolve():
+            raise SettingError(
+                f"the script is {named!r}, but the run trains {own or 'a task'!r}; allowed: the "
+                "run's own, from the folder in which the run began. Another needs a new run."
+            )
+        if not any(map(is_changeable, keys)):
+            continue
+        is_deleted = override.startswith("~") and value_at(given, keys[0]) is None
+        if is_deleted and value_at(stored, stored_key(keys[0])) is not None:
+            raise SettingError(f"a resume cannot delete {keys[0]}. Give it a value, or null.")
+        for other in REFERENCE.findall(override):
+            if value_at(given, other) != value_at(stored, other):
+                raise SettingError(
+                    f"{keys[0]} refers to {other}, which would be today's default and not the "
+                    "run's value. Give the value itself."
                 )
 
 

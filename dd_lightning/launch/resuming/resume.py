@@ -21,6 +21,7 @@ from dd_lightning.lab.report.measures import check_study
 from dd_lightning.launch.resuming.extension import (
     changes_in,
     is_extended,
+    refuse_misleading,
     refuse_unknown,
     store_changes,
     with_changes,
@@ -63,6 +64,7 @@ def resume_run(folder: Path, given: Mapping[str, Any], overrides: Sequence[str])
     values = read_run(folder, given["launcher"]["resume"], changes)
     mask_output(values)
     refuse_unknown(overrides, given, values)
+    refuse_misleading(overrides, given, values)
     for sentence in without_effect(overrides, given, values):
         print(f"warning: {sentence}", file=sys.stderr, flush=True)
     settings = check_settings(values)

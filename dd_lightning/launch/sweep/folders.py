@@ -43,6 +43,7 @@ from dd_lightning.records.tape import SUMMARY, TAPE
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.nested import flatten
 from dd_lightning.stored.job_mark import adoption_file, other_release, read_job
+from dd_lightning.stored.settings import FORMAT
 from dd_lightning.syncer.opening import open_run
 from dd_lightning.version import __version__
 
@@ -169,7 +170,8 @@ def _is_untrained(folder: Path) -> bool:
 
 
 def _write_mark(file: Path, sha256: str, overrides: Collection[str]) -> None:
-    job = {"sha256": sha256, "overrides": list(overrides), "version": __version__}
+    job: dict[str, Any] = {"sha256": sha256, "overrides": list(overrides), "version": __version__}
+    job["format"] = FORMAT
     write_atomically(file, sealed(json.dumps(job, indent=1).encode()), private=mask(job) != job)
 
 
