@@ -166,7 +166,7 @@ def test_a_log_of_failures_takes_the_place_of_the_distribution(tmp_path):
         ("time,component,seconds_down\n-1,a,1\n", "allowed: finite"),
         ("time,component,seconds_down\n", "no rows"),
         ("time,component,seconds_down\n0,a,0\n", "ends at 0 s"),
-        (b"caf\xe9", "this is not UTF-8"),
+        (b"Z\xfcrich", "this is not UTF-8"),
     ],
 )
 def test_a_log_that_makes_no_sense_is_refused(tmp_path, text, said):
