@@ -12,6 +12,7 @@ import pytest
 
 from dd_lightning.cli import main
 from dd_lightning.launch.last_lines import last_line
+from dd_lightning.launch.resuming.resume import resume_run
 from dd_lightning.records import read_tape
 from tests.chaos_runs import FaultyRun, assert_accounted
 from tests.simulated_runs import Silent, prepare, settings_of, simulate
@@ -269,9 +270,15 @@ def test_ctrl_c_ends_it_with_its_summary(play, tmp_path):
         ("simulate.joins={2: 1}", "simulate.joins has learner '2'"),
         ("simulate.joins=[1]", "simulate.joins is"),
         ("simulate.leaves={1: [1, 2]}", "simulate.leaves.1 is 2 s, when the learner is not there"),
-        ("launcher.resume=last", "launcher.resume is 'last'"),
     ],
 )
 def test_wrong_settings_are_refused_by_name(play, tmp_path, change, said):
     with pytest.raises(ValueError, match=said.replace("[", r"\[")):
         prepare(settings_of(play.data, change), tmp_path, Silent())
+
+
+def test_a_simulated_run_is_not_resumed(play, tmp_path):
+    simulate(play.data, tmp_path)
+    given = {"launcher": {"resume": "last"}, "trainer": {"max_steps": 10_000}}
+    with pytest.raises(ValueError, match=r"launcher\.resume is 'last'; allowed under mode=sim"):
+        resume_run(tmp_path, given, ["trainer.max_steps=10000"])

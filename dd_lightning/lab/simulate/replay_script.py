@@ -203,6 +203,11 @@ class Script:
     def _on_fault(self, event: Event) -> None:
         if event["action"] != "poison" or event["fired"] is None:
             return
+        if "step" not in event:
+            raise CannotReplay(
+                f"the chaos plan overwrote parameters of learner {event['target']} (poison), and "
+                "the event log does not say at which step"
+            )
         own = [one for one in self.lives.values() if one.learner == event["target"]]
         [one for one in own if one.joins[0].row["t_s"] <= event["fired"]][-1].poisons.append(event)
 

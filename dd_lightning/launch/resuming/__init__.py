@@ -1,4 +1,4 @@
 """Applies the changes with which a run goes on, and brings a run to another machine.
 
-`configuration/permissions.py` declares which settings may change.
+A setting's own field declares whether it may change.
 """
