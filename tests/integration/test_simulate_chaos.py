@@ -278,7 +278,7 @@ def test_wrong_settings_are_refused_by_name(play, tmp_path, change, said):
 
 
 def test_a_simulated_run_is_not_resumed(play, tmp_path):
-    simulate(play.data, tmp_path)
+    simulate(play.data, tmp_path, "trainer.max_steps=4")
     given = {"launcher": {"resume": "last"}, "trainer": {"max_steps": 10_000}}
     with pytest.raises(ValueError, match=r"launcher\.resume is 'last'; allowed under mode=sim"):
         resume_run(tmp_path, given, ["trainer.max_steps=10000"])

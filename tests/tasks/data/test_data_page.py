@@ -10,6 +10,7 @@ from omegaconf import OmegaConf
 
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.experiment.training.task import build_data
+from dd_lightning.stored.settings import migrate_settings
 from tests.pages import DOCS, arguments_of
 from tests.simulated_runs import QUICK, Silent, prepare
 from tests.support.streamed_data import document, pair, put, tar_of, write_texts
@@ -66,8 +67,8 @@ def test_each_command_finds_its_data(values, arguments):
 def test_a_stored_configuration_without_an_order_is_read_as_0_2_0_read_it(values):
     given = values(*COMMANDS[0])
     assert build_data(given).order == "mixed"
-    del given["task"]["data"]["order"]
-    assert build_data(given).order == "sequential"
+    del given["task"]["data"]["order"], given["format"]
+    assert build_data(migrate_settings(given)).order == "sequential"
 
 
 @pytest.mark.slow

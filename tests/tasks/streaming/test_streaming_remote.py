@@ -32,7 +32,8 @@ def slept(monkeypatch):
     """The pauses between tries, which pass in virtual time."""
     pauses = []
     clock = SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses))
-    monkeypatch.setattr(fetch, "time", clock)
+    for module in ("tenacity", "tenacity.nap"):
+        monkeypatch.setattr(f"{module}.time", clock)
     return pauses
 
 
