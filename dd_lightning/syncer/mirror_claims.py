@@ -15,6 +15,7 @@ import msgspec
 
 from dd_lightning.checksums import read_json
 from dd_lightning.files import write_atomically
+from dd_lightning.stored.settings import migrate_settings
 from dd_lightning.syncer.folder import Started, read_started
 from dd_lightning.syncer.history import UNDONE, CheckpointInfo, read_core, read_history
 
@@ -31,6 +32,9 @@ class Copy(msgspec.Struct, frozen=True):
     history: tuple[CheckpointInfo, ...] = ()  # the checkpoints among them
     sealed: str = ""  # a launcher's settings and keys
     rollbacks: int = 0  # that the checkpoint follows
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "config", migrate_settings(self.config))
 
 
 @dataclass(frozen=True, slots=True)

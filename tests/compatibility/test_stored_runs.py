@@ -411,11 +411,15 @@ def test_a_study_is_reported_with_the_numbers_of_the_release(release, capsys):
 
 @since_0_7
 @pytest.mark.filterwarnings("ignore")  # those of the run
-def test_a_tape_with_thin_links_is_replayed(release):
+def test_a_tape_with_thin_links_is_replayed(release, capsys):
     if rounding() != release["rounding"]:
         pytest.skip("this torch or processor rounds otherwise than the one that wrote the tape")
     assert (1, 2) in {(one["up_bits"], one["down_bits"]) for one in events("study/0", "link")}
-    assert main(["replay", "study/0"]) == 0
+    code = main(["replay", "study/0"])
+    if "syncers" in release["commands"]:
+        assert code == 0
+    else:  # before 0.9.0, updates in 2 bits and 1 bit had another scale
+        assert code == 2 and "of an earlier version" in capsys.readouterr().err
 
 
 @since_0_7
