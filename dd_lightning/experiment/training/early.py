@@ -50,11 +50,16 @@ def main(config: Path) -> int:
                 check(learner_values(values, str(learner))["task"], makes_data=False)
         check(at_home(values)["task"], makes_data=True)
     except Exception as error:
-        if (said := wrong_setting(error)) is None:
-            return report_error(error)
-        print(json.dumps({REFUSED: said}), flush=True)
-        return ExitCode.WRONG_SETTING
+        return tell_launcher(error)
     return 0
+
+
+def tell_launcher(error: Exception) -> int:
+    """Print a wrong setting as the launcher reads it, or report a failure. Return the exit code."""
+    if (said := wrong_setting(error)) is None:
+        return report_error(error)
+    print(json.dumps({REFUSED: said}), flush=True)
+    return ExitCode.WRONG_SETTING
 
 
 def check(task: Mapping[str, Any], makes_data: bool) -> None:

@@ -22,12 +22,17 @@ from lightning.pytorch.utilities.exceptions import MisconfigurationException
 from torch.nn.parameter import is_lazy
 
 from dd_lightning.algorithm.checks import refuse
-from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
+from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.baseline import is_data_parallel
 from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.settings.learner import GROUPS, data_files, data_share, learner_values
 from dd_lightning.experiment.settings.task import at_home
-from dd_lightning.experiment.training.early import AFTER_STDIN, FROZEN, PARAMETERS, REFUSED
+from dd_lightning.experiment.training.early import (
+    AFTER_STDIN,
+    FROZEN,
+    PARAMETERS,
+    tell_launcher,
+)
 from dd_lightning.experiment.training.task_trainer import (
     accelerator_here,
     is_built_in,
@@ -263,10 +268,7 @@ def main() -> int:
             sys.stdin.read()
         prepare_task(values, data, Path(sys.argv[1]).parent)
     except Exception as error:
-        if (said := wrong_setting(error)) is None:
-            return report_error(error)
-        print(json.dumps({REFUSED: said}), flush=True)
-        return ExitCode.WRONG_SETTING
+        return tell_launcher(error)
     return 0
 
 
