@@ -107,6 +107,12 @@ def _of_launch(settings: dict[str, Any]) -> dict[str, Any]:
     data = settings["task"].get("data") if isinstance(settings["task"], dict) else None
     if isinstance(data, dict) and str(data.get(TARGET)).startswith(STREAMING):
         data.setdefault("order", "sequential")
+    # Up to 0.9.0, a text tower that `hf_model_name` named kept the tokenizer of `model`.
+    text: Any = settings["task"]
+    for key in ("module", "config", "text_cfg"):
+        text = text.get(key) if isinstance(text, dict) else None
+    if isinstance(text, dict) and text.get("hf_model_name"):
+        text.setdefault("hf_tokenizer_name", None)
     return settings
 
 

@@ -20,7 +20,7 @@ from dd_lightning.errors import SettingError
 from . import fetch
 from .files import File
 from .progress import ProgressLog
-from .refusals import is_busy, remedy
+from .refusals import is_busy, is_outage, remedy
 from .splits import TEST, TRAIN, VALIDATION, role_of_words, roles_of_folders
 
 ALL = "all"  # as a subset: every one, unless one has this name
@@ -167,7 +167,13 @@ class _Hub:
             advice = "check the name or path; a gated or private set needs HF_TOKEN"
             raise fetch.Inaccessible(f"{self.where}: {message} ({advice})") from error
         if isinstance(error, FileNotFoundError) and "LocalEntryNotFound" in str(error):
-            raise ConnectionError(str(error)) from None  # the library's word for a 429 or 5xx
+            # The library's word for any answer but a 404. It keeps the answer only as context.
+            earlier: BaseException | None = error
+            while earlier := earlier and earlier.__context__:
+                if is_outage(earlier):
+                    raise ConnectionError(str(error)) from None
+            advice = "check the path and the working folder, or this machine's access to the hub"
+            raise fetch.Inaccessible(f"{self.where}, and the hub refuses it ({advice})") from None
         is_refusal = bool(remedy(fetch.HUB, error))
         is_unreachable = isinstance(error, OSError) and not (is_busy(error) or is_refusal)
         if is_unreachable and not self.awaits_hub:

@@ -44,6 +44,7 @@ PROMPTS = {"simple": "SIMPLE_IMAGENET_TEMPLATES", "openai": "OPENAI_IMAGENET_TEM
 MAX_LOGIT_SCALE = math.log(100)  # as in CLIP
 SIGLIP_START = {"init_logit_scale": math.log(10), "init_logit_bias": -10.0}  # as in SigLIP
 TOKENIZER_FIELDS = ("hf_tokenizer_name", "tokenizer_kwargs", "tokenizer_mode")  # of text_cfg
+OF_TOKENIZER = ("hf_tokenizer_name", "tokenizer_kwargs", "hf_model_config", "context_length")
 TIMM_ONLY = ("ratio", "re_prob", "re_count")  # fields of aug_cfg
 NOT_WITH_TIMM = ("color_jitter_prob", "gray_scale_prob")
 CHECKPOINTS = (".safetensors", ".bin", ".pth")  # what open_clip looks for in a folder
@@ -117,6 +118,10 @@ class CLIPModule(PretrainingModule):
         self._published = _published_towers(image_tower, text_tower, self._base_config, changes)
         self.config = _changed_config(self._base_config, self._published, changes)
         self._has_checkpoint = _has_checkpoint(self._name, pretrained)
+        has_other_tokenizer = text_tower is not None
+        if self._lacks_tokenizer(changes.get("text_cfg", {})):
+            self.config["text_cfg"] = _with_own_tokenizer(self.config["text_cfg"])
+            has_other_tokenizer = True
         has_default_towers = pretrained_towers in (TOWERS, [*TOWERS])
         if self._published and not self._has_checkpoint and has_default_towers:
             # Without a checkpoint, only the towers of timm or transformers have weights to load.
@@ -135,7 +140,7 @@ class CLIPModule(PretrainingModule):
         self._check_augmentation()
         text = self.config["text_cfg"]
         length = self._context_length = text.get("context_length", CONTEXT_LENGTH)
-        if text_tower is None:
+        if not has_other_tokenizer:
             with hub.loading("model", model, "a model whose tokenizer can be read"):
                 self.tokenizer = open_clip.get_tokenizer(self._name, context_length=length)
         else:
@@ -147,6 +152,19 @@ class CLIPModule(PretrainingModule):
         )
         self._pairs: list[tuple[Tensor, ...]] = []  # of a validation: embeddings, and keys
         self._class_embeddings: Tensor | None = None
+
+    def _lacks_tokenizer(self, changes: Mapping[str, Any]) -> bool:
+        """Whether the text tower is a model of transformers, and the tokenizer is another model's.
+
+        `hf_tokenizer_name` among the changes insists on the tokenizer of `model`.
+        """
+        text = self.config["text_cfg"]
+        if not text.get("hf_model_name") or "hf_tokenizer_name" in changes:
+            return False
+        if text["hf_model_name"] != self._base_config["text_cfg"].get("hf_model_name"):
+            return "hf_model_name" in changes
+        # A checkpoint has learned the ids of the tokenizer that open_clip gives it.
+        return not (text.get("hf_tokenizer_name") or self._has_checkpoint)
 
     def _implied_config(self, pretrained: bool | str) -> dict[str, Any]:
         """Return the fields that the loss, or the tag of the pretrained weights, calls for."""
@@ -456,11 +474,22 @@ def _changed_config(
     config = copy.deepcopy(dict(base))
     for tower, replacement in published.items():
         config[CONFIGS[tower]] = replacement.config
-    _check_same_tokenizer(config["text_cfg"], changes.get("text_cfg", {}))
-    for name, value in changes.items():
+    text = dict(changes.get("text_cfg", {}))
+    if text.get("hf_tokenizer_name", "") is None:  # null keeps the tokenizer of `model`
+        del text["hf_tokenizer_name"]
+    _check_same_tokenizer(config["text_cfg"], text)
+    for name, value in {**changes, "text_cfg": text}.items():
         is_section = isinstance(value, Mapping)
         config[name] = {**config.get(name, {}), **value} if is_section else value
     return config
+
+
+def _with_own_tokenizer(text: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a `text_cfg` with the tokenizer and the padding of the model that it names."""
+    own = TextTower(text["hf_model_name"], text.get("context_length", CONTEXT_LENGTH)).config
+    own["hf_model_config"] |= text.get("hf_model_config") or {}
+    others = {name: value for name, value in text.items() if name not in TOKENIZER_FIELDS}
+    return others | {name: own[name] for name in OF_TOKENIZER}
 
 
 def _is_hub_or_folder(name: str) -> bool:

@@ -70,7 +70,8 @@ class ImageTower:
         """Freeze all but the projection and the last groups of layers."""
         tower = network.visual
         tower.lock(0)
-        for projection in (tower.head, tower.trunk.get_classifier()):
+        heads = tower.trunk.get_classifier()  # A distilled model has two, which it averages.
+        for projection in (tower.head, *(heads if isinstance(heads, tuple) else [heads])):
             projection.requires_grad_(True)
         groups = [members for name, members in tower.layer_groups() if name != "proj"]
         groups = [group for group in groups if not all(weight.requires_grad for weight in group)]

@@ -81,6 +81,7 @@ class Feed:
     """
 
     exact_samples: int  # `skip` reads through at most so many, and estimates the rest of the way
+    least_pool = 0  # a validation set is chosen from at least so many samples
 
     def __init__(self, stream: RecordStream, inspector: Inspector, epochs: int | None) -> None:
         self.stream = stream
@@ -100,6 +101,10 @@ class Feed:
         Raises ValueError if too many samples are bad, or there are none.
         """
         raise NotImplementedError
+
+    def set_aside(self) -> list[Any]:
+        """Return the samples of the records read so far that `take` would return only later."""
+        return []
 
     @property
     def epochs_read(self) -> float:

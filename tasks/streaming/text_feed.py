@@ -84,6 +84,8 @@ class TextFeed(Feed):
         vocabulary: the vocabulary size, or None if it is unknown.
     """
 
+    least_pool = 16 * TURNS  # Fewer would come from a few documents.
+
     def __init__(
         self,
         stream: RecordStream,
@@ -117,6 +119,10 @@ class TextFeed(Feed):
         if sequence is not None:
             self.drawn += 1
         return sequence
+
+    def set_aside(self) -> list[np.ndarray]:
+        middles = (middle.ids[middle.start : middle.end] for middle in self._middles.values())
+        return [ids for rest in middles for ids in rest.astype(np.int64).reshape(-1, self._length)]
 
     @property
     def epochs_read(self) -> float:

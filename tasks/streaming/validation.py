@@ -5,6 +5,7 @@ A source's shards are grouped into *bunches*, and each bunch gives a share of th
 
 from __future__ import annotations
 
+import copy
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -28,33 +29,65 @@ def draw_validation(
         for bunches in map(_bunches, sources)
         for bunch in bunches
     ]
-    has_several = len(feeds) > 1
-    samples = list[Any]()
     feeds.sort(key=lambda feed: feed.stream.source.weight)  # large ones make up for small ones
-    while feeds and len(samples) != count:
-        weight_left = sum(feed.stream.source.weight for feed in feeds)
-        for feed in list(feeds):
-            feed_weight = feed.stream.source.weight
-            quota = None
-            if count is not None:
-                missing = count - len(samples)
-                quota = min(missing, max(1, round(missing * feed_weight / weight_left)))
-            taken = _take(feed, quota)
-            samples = samples + taken
-            weight_left = weight_left - feed_weight
-            if len(taken) != quota:
-                feeds.remove(feed)
-    if has_several:  # a contrastive loss depends on what shares a batch
+    pool = count and max([count, *(feed.least_pool for feed in feeds)])
+    draws = [_Draw(feed) for feed in feeds]
+    _fill(list(draws), pool)
+    is_thinned = count is not None and sum(len(draw.taken) for draw in draws) > count
+    rng = random.Random(0)
+    samples = [sample for draw in draws for sample in draw.fair_sample(rng, is_thinned)]
+    if count and is_thinned:  # evenly, so that each feed keeps its share
+        samples = [samples[(2 * at + 1) * len(samples) // (2 * count)] for at in range(count)]
+    if len(feeds) > 1:  # a contrastive loss depends on what shares a batch
         random.Random(0).shuffle(samples)
     return samples
 
 
-def _take(feed: Feed, count: int | None) -> list[Any]:
-    samples: list[Any] = []
-    with feed.resumed():
-        while len(samples) != count and (sample := feed.take()) is not None:
-            samples.append(sample)
-    return samples
+class _Draw:
+    """The samples that one feed has given."""
+
+    def __init__(self, feed: Feed) -> None:
+        self.weight = feed.stream.source.weight
+        self.taken: list[Any] = []
+        self._feed = feed
+        self._set_aside: list[Any] = []
+
+    def take(self, count: int | None) -> int:
+        """Take `count` more samples (None: all), and return how many there were."""
+        taken: list[Any] = []
+        with self._feed.resumed():
+            while len(taken) != count and (sample := self._feed.take()) is not None:
+                taken.append(sample)
+            self._set_aside = self._feed.set_aside()
+        self.taken += taken
+        return len(taken)
+
+    def fair_sample(self, rng: random.Random, shuffles: bool) -> list[Any]:
+        """Return as many samples as were taken, drawn uniformly from all records that were read.
+
+        A feed gives the seams between long documents first, and sets their middles aside.
+        """
+        if not (self._set_aside or shuffles):
+            return self.taken
+        chosen = rng.sample(self.taken + self._set_aside, len(self.taken))
+        return [copy.copy(sample) for sample in chosen]  # A view would keep its whole document.
+
+
+def _fill(draws: list[_Draw], count: int | None) -> None:
+    """Take `count` samples in all, by the weights. The others make up for a feed that ends."""
+    total = 0
+    while draws and total != count:
+        weight_left = sum(draw.weight for draw in draws)
+        for draw in list(draws):
+            quota = None
+            if count is not None:
+                missing = count - total
+                quota = min(missing, max(1, round(missing * draw.weight / weight_left)))
+            taken = draw.take(quota)
+            total += taken
+            weight_left -= draw.weight
+            if taken != quota:
+                draws.remove(draw)
 
 
 def _bunches(source: Source) -> list[Source]:

@@ -19,6 +19,7 @@ from dd_lightning.lab.report.measures import (
     read_plan,
     seconds_to_loss,
 )
+from dd_lightning.lab.report.stored_settings import given_values, labelled
 from dd_lightning.lab.report.study import Spread, cell, compare, read_study, titles
 from dd_lightning.records import summarize
 from dd_lightning.records.series import Series
@@ -322,3 +323,10 @@ def test_any_metric_of_the_task_is_a_measure():
     assert measure_of("worst_group_loss").of(StudyRun({"metrics": {}})) is None
     with pytest.raises(ValueError, match=r"study.measures has 'metric.x'; allowed: .*metrics.NAME"):
         read_plan({"measures": ["metric.x"]})
+
+
+def test_a_mixture_is_shown_as_it_was_typed():
+    mixture = "[{path:web,weight:3},{path:books,weight:1}]"
+    (value,) = given_values([f"task.data.train={mixture}"]).values()
+    assert value[0] == {"path": "web", "weight": 3}
+    assert labelled("train", value) == mixture

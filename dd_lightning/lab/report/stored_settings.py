@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -24,7 +26,13 @@ def name_of(override: str) -> str:
 
 def typed_value(text: str) -> Any:
     """Return the value after the `=` of a setting: a number, a list, or else the text itself."""
+    from hydra.core.override_parser.overrides_parser import OverridesParser
+    from hydra.errors import HydraException
+
     try:
+        if text.startswith(("[", "{")):  # YAML would take `{path:web}` for one key
+            with contextlib.suppress(HydraException):
+                return OverridesParser.create().parse_override(f"key={text}").value()
         value = parse_yaml(text, "") if text else text
     except SettingError:
         return text
@@ -86,10 +94,20 @@ def titles(settings: Iterable[str]) -> list[str]:
     ]
 
 
+def as_typed(value: Any) -> str:
+    """Return a value in the syntax of the command line, as `[{path:web,weight:3},{path:books}]`."""
+    if isinstance(value, Mapping):
+        return "{" + ",".join(f"{key}:{as_typed(inner)}" for key, inner in value.items()) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ",".join(map(as_typed, value)) + "]"
+    return json.dumps(value) if isinstance(value, bool | None) else str(value)
+
+
 def class_name(value: Any) -> Any:
-    """Return `rules.Trim(share=0.1)` for settings with a `_target_`, or else the value itself."""
+    """Return `rules.Trim(share=0.1)` for a `_target_`, mappings as typed, or else the value."""
     if not isinstance(value, Mapping) or "_target_" not in value:
-        return value
+        parts = value if isinstance(value, list) else [value]
+        return as_typed(value) if any(isinstance(part, Mapping) for part in parts) else value
     name = str(value["_target_"])
     arguments = ", ".join(f"{key}={value[key]}" for key in value if key != "_target_")
     return f"{name}({arguments})" if arguments else name

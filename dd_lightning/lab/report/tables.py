@@ -13,7 +13,7 @@ import pandas as pd
 from dd_lightning.experiment.settings.study import LOSS
 from dd_lightning.lab.report.grouping import SEED, Grouping
 from dd_lightning.lab.report.measures import MEASURES, OF_MERGES, StudyRun, measure_of
-from dd_lightning.lab.report.stored_settings import given_values
+from dd_lightning.lab.report.stored_settings import class_name, given_values
 from dd_lightning.lab.report.study import read_study, recorded_overrides
 from dd_lightning.records import read_tape
 from dd_lightning.records.points import Points
@@ -84,7 +84,7 @@ def load_results(
 
 def _cell(value: Any) -> Any:
     """Return a setting's value in a form by which pandas can group."""
-    return str(value) if isinstance(value, list | dict) else value
+    return str(class_name(value)) if isinstance(value, list | dict) else value
 
 
 def _read_run(folder: Path) -> StudyRun:

@@ -95,6 +95,19 @@ def test_rank_zero_waits_for_a_busy_hub_and_lists_for_all_ranks(monkeypatch, tmp
     assert load.call_count == 2
 
 
+@pytest.mark.parametrize(("status", "error"), [(403, fetch.Inaccessible), (503, ConnectionError)])
+def test_a_missing_folder_is_awaited_only_from_a_busy_hub(monkeypatch, tmp_path, status, error):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(fetch, "retried", lambda _, call: call())
+    monkeypatch.setattr("huggingface_hub.utils._http.time.sleep", lambda _: None)
+    monkeypatch.setattr("datasets.config.HF_HUB_OFFLINE", False)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    with answering(b"HTTP/1.1 %d No\r\nConnection: close\r\n\r\n" % status) as (address, _):
+        monkeypatch.setattr("datasets.config.HF_ENDPOINT", f"http://{address}")
+        with pytest.raises(error):
+            TextStreamDataModule("data/train").prepare_data()
+
+
 def test_a_model_waits_only_for_a_hub_that_has_answered():
     assert hub.patiently(Mock(side_effect=[BUSY, BUSY, "model"]), "owner/name") == "model"
     with pytest.raises(ConnectionError):

@@ -12,6 +12,7 @@ from peft import PeftModel
 from PIL import Image
 
 from dd_lightning.errors import SettingError
+from dd_lightning.stored.settings import migrate_settings
 from dd_lightning.tasks.models import hub
 from tests.small_models import COLOURS, batch_for, fit, small
 
@@ -118,6 +119,36 @@ def test_of_two_locked_towers_only_the_projections_are_trained(kind):
     projections = {"text.proj.weight", f"visual.trunk.{head}.weight", f"visual.trunk.{head}.bias"}
     assert changed_by_training(clip(lock=["image", "text"])) == {"logit_scale", *projections}
     assert len(changed_by_training(clip(lock=["image", "text"], unlocked_groups=1))) > 4
+
+
+@pytest.mark.parametrize("kind", ["bert", "gpt2"])
+def test_a_text_tower_that_the_configuration_names_gets_its_own_tokenizer(kind, tmp_path):
+    publish_text(kind)
+    named = {"text_cfg": {"hf_model_name": "text"}}
+    module = clip(image_tower=None, text_tower=None, config=named, pretrained_towers=["text"])
+    own = transformers.AutoTokenizer.from_pretrained("text")("red")["input_ids"]
+    assert module.encode_caption("red")[0][: len(own)].tolist() == own
+    assert_open_clip_agrees(module, tmp_path / "export")
+
+
+def test_a_stored_run_with_such_a_tower_keeps_the_ids_that_it_has_learned():
+    publish_text()
+    module = {"config": {"text_cfg": {"hf_model_name": "text"}}}
+    stored = migrate_settings({"algorithm": {}, "task": {"module": module}})["task"]["module"]
+    ids = small("clip", **stored).encode_caption("red")[0]
+    assert ids.equal(small("clip").encode_caption("red")[0])
+
+
+def test_both_heads_of_a_locked_distilled_tower_are_trained():
+    config = {"vision_cfg": {"image_size": 32, "timm_model_kwargs": {"depth": 1, "img_size": 32}}}
+    model = timm.create_model("deit_tiny_distilled_patch16_224", depth=1)
+    timm.models._hub.save_for_hf(model, "image", model_args={"depth": 1}, safe_serialization=True)
+    changed = changed_by_training(clip(text_tower=None, lock="image", config=config))
+    assert {name for name in changed if name.startswith("visual.")} == {
+        f"visual.trunk.{head}.{part}"
+        for head in ("head", "head_dist")
+        for part in ("weight", "bias")
+    }
 
 
 @pytest.mark.parametrize("kind", ["bert", "mpnet"])

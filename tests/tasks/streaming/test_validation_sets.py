@@ -8,6 +8,7 @@ import pytest
 from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.api import compose, launch, load_results
+from dd_lightning.tasks.models import hub
 from dd_lightning.tasks.streaming import CaptionStreamDataModule, TextStreamDataModule
 from tests.experiment.training.test_task_habits import without_figures  # noqa: F401
 from tests.small_models import small, trainer
@@ -94,3 +95,21 @@ def test_the_epochs_of_a_small_table_are_its_share_that_was_read(name, rows, tmp
     data = CaptionStreamDataModule(name, validation=False, batch_size=8)
     train(attached(data, tmp_path), 9)
     assert data.account().epochs == pytest.approx(9 * 8 / rows, rel=0.05)
+
+
+@pytest.mark.parametrize("files", [1, 8])
+def test_a_small_sample_has_as_many_seams_between_documents_as_the_data(tmp_path, files):
+    for file in range(files):
+        texts = [f"{file} {number} " + "word " * 200 for number in range(200 // files)]
+        write_texts(tmp_path / "long" / f"{file}.jsonl", texts)
+    tokenizer = hub.load_tokenizer("bytes")
+
+    def share_of_seams(count):
+        sizes = {"validation_samples": count, "sequence_length": 64}
+        data = TextStreamDataModule(False, validation="long", tokenizer=tokenizer, **sizes)
+        rows = [row for batch in data.val_dataloader() for row in batch["input_ids"]]
+        assert count in (None, len(rows))
+        return sum(tokenizer.eos_token_id in row for row in rows) / len(rows)
+
+    assert share_of_seams(32) < 3 * share_of_seams(None)
+    assert share_of_seams(512) == pytest.approx(share_of_seams(None), rel=0.3)
