@@ -130,7 +130,13 @@ def token_weight(tokens: int, steps: int) -> float:
     return float(tokens * tokens / steps) if steps else 0.0
 
 
-def contribution_weight(tokens: int, steps: int, sync_every: int, rule: str = "tokens") -> float:
+def contribution_weight(
+    tokens: int,
+    steps: int,
+    sync_every: int,
+    rule: str | Mapping[Any, float] = "tokens",
+    learner: str = "",
+) -> float:
     """Return the rule's weight times min(1, 2H / steps), with H = `sync_every` inner steps.
 
     The last factor is 1 in ordinary running; it keeps a learner that comes back after a long
@@ -139,10 +145,14 @@ def contribution_weight(tokens: int, steps: int, sync_every: int, rule: str = "t
     Args:
         rule: "tokens" is the paper's `token_weight`. "proportional" and "auto" are the tokens
             themselves, so that a token counts the same in a small batch as in a large one.
-            "uniform" is 1 for every contribution that has tokens, however few, so that a slow
-            learner's data count as much as a fast one's, and so does its noise.
+            "uniform" is 1 for every contribution that has tokens, however few. A mapping has each
+            learner's share, and gives it as a multiple of the mean share, or 1 if it has none.
+        learner: the id of the learner that has contributed.
     """
     weight = token_weight(tokens, steps)
+    if isinstance(rule, Mapping):
+        shares = {str(name): share * len(rule) / sum(rule.values()) for name, share in rule.items()}
+        return shares.get(learner, 1.0) if weight else 0.0
     if weight and rule in ("proportional", "auto"):
         weight = float(tokens)
     if rule == "uniform":

@@ -37,6 +37,7 @@ from dd_lightning.settings.fields import (
     Fixed,
     Keys,
     May,
+    Positive,
     Spelled,
     defaults_of,
     fields_of,
@@ -65,6 +66,7 @@ Wait = Annotated[float, Meta(gt=0, le=FINITE, title="seconds")]
 WaitOr0 = Annotated[float, Meta(ge=0, le=FINITE, title="seconds")]
 Interval = Annotated[float, Meta(gt=0, title="seconds")]  # infinity means never
 IntervalOr0 = Annotated[float, Meta(ge=0, title="seconds")]
+Shares = Annotated[dict[int | str, Positive], Meta(min_length=1)]  # by learner
 GpuMemory = Annotated[float, Meta(ge=GPU_MEMORY_GB[0], le=GPU_MEMORY_GB[1])]
 
 OF_LEARNERS = Fixed("Learners that go on with the run keep to it.")
@@ -100,10 +102,10 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     """The grace window may use this share of the time until the merge is due."""
     grace_cap: Annotated[float, Meta(ge=0)] | None = None
     """The longest grace window, in median steps. `null` means the larger of 2 and H / 6."""
-    weights: Literal["tokens", "uniform", "proportional", "auto"] = "tokens"
+    weights: Literal["tokens", "uniform", "proportional", "auto"] | Shares = "tokens"
     """How much each learner counts in a merge: `proportional` to its tokens, by the paper's rule
-    `tokens` (tokens² / steps), or `uniform`. `auto` is `proportional`, but a resumed run keeps its
-    rule."""
+    `tokens` (tokens² / steps), `uniform`, or by shares such as `{paris: 40, tokyo: 60}`. The last
+    two hold at any speeds. `auto` is `proportional`, but a resumed run keeps its rule."""
     merge: NameOrClass = "rda"
     """The rule that combines the learners' updates: `average`, `whitened_average`, `rda`,
     `rda_rows`, `whitened`, `adaptive`, `isotropic`, `iso_c`, `sparse_average` or `{_target_: ...}`.
@@ -190,6 +192,11 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     def grace_cap_steps(self) -> float:
         """`grace_cap`, or its default."""
         return max(2.0, self.sync_every / 6) if self.grace_cap is None else self.grace_cap
+
+    @property
+    def has_shares(self) -> bool:
+        """Whether `weights` states how much each learner's data counts, whatever its speed."""
+        return self.weights == "uniform" or isinstance(self.weights, dict)
 
     @property
     def adapts(self) -> bool:

@@ -49,7 +49,7 @@ from dd_lightning.protocol.recovery.lineage import MOST_LAG
 from dd_lightning.protocol.safeguards.guard import Guard
 from dd_lightning.stored.checkpoint import FORMAT, STATE_KEY
 from dd_lightning.syncer.candidates import Candidate, screen, size_of
-from dd_lightning.syncer.own_work import fit_own_work, start_of_work
+from dd_lightning.syncer.own_work import by_shares, fit_own_work, start_of_work
 from dd_lightning.theta import stored_extra
 from dd_lightning.transport.copies import Copies
 from dd_lightning.transport.extra import merge_extra
@@ -244,6 +244,7 @@ class Merger:
             self._reanchor(weighty, parameters, held, optimizer)
         elif weighty:
             weighty, compared = fit_own_work(weighty, compared, job, self._algorithm)
+            weighty = by_shares(weighty, self._algorithm)
             merged = self._merged(weighty, compared, context)
             gradients, agreement, cosine, outer_norm = merged
             if self._algorithm.outer.get("momentum") == AUTO:

@@ -25,6 +25,7 @@ from dd_lightning.transport.versions import Published
 
 KEPT_SQUARE = {1: 0.64, 2: 0.88, 4: 1.0}  # of normal numbers' squared length, by the bits
 MOST_LENGTH = 1.5  # times the longest upload of a learner that needs no help
+SLOWEST = 8  # A learner with fewer than one in so many steps gets less than its share.
 
 
 class _Halfway:
@@ -85,7 +86,9 @@ def fit_own_work(
         factor = min(factor, most_norm / candidate.norm) if candidate.norm else 1.0
         factors[index] = factor
         tokens = max(1, header.tokens * steps // header.steps)
-        weight = contribution_weight(tokens, steps, algorithm.sync_every, algorithm.weights)
+        weight = contribution_weight(
+            tokens, steps, algorithm.sync_every, algorithm.weights, candidate.learner
+        )
         age = max(1, job.version[1] - header.base[1])  # 1: it has trained on the newest version
         contribution = replace(
             candidate.contribution,
@@ -99,3 +102,20 @@ def fit_own_work(
             candidate, contribution=contribution, moves=moves, norm=factor * candidate.norm
         )
     return fitted, {name: factors.outer(factors) * matrix for name, matrix in compared.items()}
+
+
+def by_shares(candidates: Sequence[Candidate], algorithm: AlgorithmConfig) -> list[Candidate]:
+    """Divide the weights by the steps, if they are stated shares of the data.
+
+    Half as many steps move the weights half as far, so equal weights would still give a slow
+    learner's data half the influence. This is FedNova's correction (arXiv 2007.07481).
+    """
+    if not algorithm.has_shares:
+        return list(candidates)
+    most = max(candidate.header.steps for candidate in candidates)
+
+    def per_step(candidate: Candidate) -> Contribution:
+        factor = min(most / candidate.header.steps, SLOWEST)
+        return replace(candidate.contribution, weight=candidate.contribution.weight * factor)
+
+    return [replace(candidate, contribution=per_step(candidate)) for candidate in candidates]

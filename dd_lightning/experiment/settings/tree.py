@@ -200,6 +200,10 @@ def _for_this_run(experiment: Experiment, network: WanProfile, faults: FaultPlan
     syncer = experiment.syncer
     syncer.algorithm.check_names()
     planned = tuple(experiment.launcher.sites or ())[: experiment.learners]
+    shares = syncer.algorithm.weights
+    names = planned or tuple(map(str, range(experiment.learners)))
+    if isinstance(shares, dict) and not {*names} <= {*map(str, shares)}:
+        raise refuse("algorithm.weights", shares, f"a share for each learner: {', '.join(names)}")
     syncer = replace(syncer, planned=planned, proxied=network.needs_proxy or faults.needs_proxy)
     gpus = [site.own_gpus.memory_gb for site in experiment.sites.values() if site.own_gpus]
     if gpus and syncer.gpu_memory_gb is None:

@@ -76,12 +76,14 @@ def about_batch(plan: Plan) -> str:
     )
 
 
-def about_unequal_batches(plan: Plan, weights: str) -> list[str]:
+def about_unequal_batches(plan: Plan, weights: object) -> list[str]:
     """Return what to do about sites with unequal batches, under this `algorithm.weights`."""
     if len({row.site.step_tokens for row in plan.sites if row.fits}) < 2:
         return []
     if weights in ("auto", "proportional"):
         return ["Smaller sites need not accumulate gradients: merges weigh sites by their tokens."]
+    if weights != "tokens":  # The user has stated their shares.
+        return []
     return [
         "The sites' batches differ: set algorithm.weights=proportional to weigh them by tokens."
     ]

@@ -187,7 +187,9 @@ class ReplaySyncer:
             self.codec.open(header.fragment, encoded.payload, encoded.data),
             learner=script.learner,
             incarnation=script.incarnation,
-            weight=contribution_weight(header.tokens, header.steps, rule.sync_every, rule.weights),
+            weight=contribution_weight(
+                header.tokens, header.steps, rule.sync_every, rule.weights, script.learner
+            ),
         )
 
     def merge(self, step: MergeStep, taken: tuple[Contribution, ...]) -> MergeResult | None:

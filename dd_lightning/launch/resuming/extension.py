@@ -34,6 +34,7 @@ from dd_lightning.syncer.opening import open_run
 
 ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
 SCRIPT = "task.script"
+WHOLE = (*FILES, "algorithm.weights")  # a mapping is one value of these settings
 REFERENCE = re.compile(r"(?<!\\)\$\{([\w.]+)\}")  # an interpolation of another setting
 AUTOMATIC = tuple(f"algorithm.{name}" for name in automatic.NAMES)
 
@@ -204,7 +205,7 @@ def _keys_of(override: str) -> Iterator[str]:
     """Yield the dotted keys that an override sets; `a={b: 1, c: 2}` sets two."""
 
     def below(key: str, value: Any) -> Iterator[str]:
-        if isinstance(value, dict) and "_target_" not in value and not key.endswith(FILES):
+        if isinstance(value, dict) and "_target_" not in value and not key.endswith(WHOLE):
             for name, inner in value.items():
                 yield from below(f"{key}.{name}", inner)
         else:

@@ -49,7 +49,7 @@ class Intake:
             arrived_s=now,
             contents=run.lineage.stated_by(member.join, header.fragment, header.base),
             weight=contribution_weight(
-                header.tokens, header.steps, algorithm.sync_every, algorithm.weights
+                header.tokens, header.steps, algorithm.sync_every, algorithm.weights, member.learner
             ),
         )
         fragment = header.fragment
