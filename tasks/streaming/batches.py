@@ -69,7 +69,7 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
     def __init__(
         self, recipe: Recipe, plan: StreamPlan, window: int, max_skipped: float, mixing: Mixing
     ) -> None:
-        self._recipe = recipe
+        self.recipe = recipe
         self._plan = plan
         self._mixing = mixing
         self._window = window
@@ -83,18 +83,19 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
         reader = (self.start + turn) % readers
         first = len(range(reader, self.start, readers))  # this reader's batches before the start
         plan = self._plan
-        ingredients = self._recipe.ingredients
+        ingredients = self.recipe.ingredients
         with ExitStack() as stack:
             mixtures = [
                 stack.enter_context(closing(self._mixture(ingredient, reader, readers)))
                 for ingredient in ingredients
             ]
             feeds = [feed for mixture in mixtures for feed in mixture.feeds]
-            state = self.states.get(reader, {"batches": 0, "feeds": []})
-            for feed, stored in zip(feeds, state["feeds"], strict=False):
-                feed.restore(stored)
+            state = self.states.get(reader, {"batches": 0, "feeds": {}})
             for mixture, ingredient in zip(mixtures, ingredients, strict=True):
+                mixture.restore(state["feeds"])
                 mixture.skip((first - state["batches"]) * ingredient.count)
+            # A source that has left the mixture keeps its place, in case that it comes back.
+            places = {name: place | {"weight": 0} for name, place in state["feeds"].items()}
             for number in itertools.count(first):
                 account = Account()
                 for feed in feeds:
@@ -105,9 +106,11 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
                         mixture.take(ingredient.count)
                         for mixture, ingredient in zip(mixtures, ingredients, strict=True)
                     ]
-                    batch = self._recipe.collate(samples, key, account)
+                    batch = self.recipe.collate(samples, key, account)
                 account.epochs = max(feed.epochs_read for feed in feeds)
-                state = {"batches": number + 1, "feeds": [feed.state() for feed in feeds]}
+                for mixture in mixtures:
+                    places = places | mixture.state()
+                state = {"batches": number + 1, "feeds": places}
                 del samples  # as large as the batch
                 yield batch, Receipt(reader, state, account)
 

@@ -7,6 +7,7 @@ its batch has reached the model, so a checkpoint is never ahead of training.
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -21,6 +22,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.host.cores import cores_of_rank
 from dd_lightning.records.data_account import ACCOUNT, Account
 from dd_lightning.settings.encodings import UTF8
+from dd_lightning.stored.data_position import migrate_position
 from dd_lightning.tasks.data.encodings import check_encoding
 from dd_lightning.tasks.data.hub_datasets import share_listings
 from dd_lightning.tasks.data.records import MAX_SKIPPED, Formats, Inspector
@@ -40,6 +42,7 @@ from .validation import draw_validation
 log = logging.getLogger(__name__)
 # Of the state in checkpoints, by order; raise when the same position would name another sample.
 FORMATS = {SEQUENTIAL: 2, MIXED: 3}
+CHANGEABLE = ("train", "batch_size", "sequence_length")
 MAX_CHECKED = 2000  # documents or images for validation that the account looks at
 
 
@@ -58,8 +61,18 @@ class _Loader(DataLoader[Any]):
         self._data = data
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
-        self._batches.start, self._batches.states = self._data.begin()
-        return map(self._data.receive, super().__iter__())
+        self._data.begin()
+        return self._through_changes()
+
+    def _through_changes(self) -> Iterator[Any]:
+        """After each change, the readers begin anew behind the last batch that they have given."""
+        while True:
+            changes = self._data.changes
+            self._data.instruct(self._batches)
+            for delivery in DataLoader.__iter__(self):
+                yield self._data.receive(delivery)
+                if self._data.changes != changes:
+                    break
 
 
 def _same(batch: Any) -> Any:
@@ -133,6 +146,9 @@ class StreamDataModule(pl.LightningDataModule):
         self.data_slot = data_slot
         self.num_data_slots = num_data_slots
         self._plan()  # refuses a wrong slot before anything starts
+        self.changes = 0  # to what the readers are to read
+        self._changed: dict[str, Any] = {}  # the settings of `change`
+        self._mixture: Sources | None = None  # of its `train`
         self.listed = Account()  # what listing the files has found
         self._read = TrainingAccount()
         self._position = DataPosition()
@@ -319,14 +335,47 @@ class StreamDataModule(pl.LightningDataModule):
     def num_workers(self, value: int | str) -> None:
         self._workers = value if value == AUTO else whole_number("num_workers", value)
 
-    def begin(self) -> tuple[int, dict[int, dict[str, Any]]]:
-        """Start a loader: return the number of batches consumed so far, and the readers' states."""
+    def change(self, **settings: Any) -> None:
+        """Train with another `train`, `batch_size` or `sequence_length` from the next batch on.
+
+        Each source goes on at its place. The validation and the attributes stay as they were.
+
+        Raises:
+            ValueError: another setting is given, or a wrong value.
+        """
+        allowed = [name for name in CHANGEABLE if hasattr(self, name)]
+        for name, value in settings.items():
+            if name not in allowed:
+                raise SettingError(f"task.data.{name} cannot change in a run; allowed: {allowed}")
+            if value == self._changed.get(name, getattr(self, name)):
+                continue
+            if name == "train":
+                self._mixture = find_sources(
+                    value, self.validation, self.formats, Account(), self.order
+                )
+            self._changed[name] = value if name == "train" else whole_number(name, value)
+            self.changes += 1
+
+    def _present_recipe(self) -> Recipe:
+        changed = copy.copy(self)
+        vars(changed).update(self._changed, sources=self._mixture or self.sources)
+        return changed.recipe()
+
+    def _present_sources(self) -> list[Source]:
+        return [source for part in self._present_recipe().ingredients for source in part.sources]
+
+    def begin(self) -> None:
+        """Start a loader, behind the last batch that has reached the model."""
         if self._position.stored:
             self._position.adopt(self._reading())
         if self.batches_consumed:  # This learner may have been restarted.
             self._read.restore(self._account_file())
         self._position.receipts.clear()  # of batches that were fetched ahead and never trained on
-        return self.batches_consumed, dict(self._position.states)
+
+    def instruct(self, batches: Batches) -> None:
+        """Tell the readers what to read, and where they go on."""
+        batches.recipe = self._present_recipe()
+        batches.start, batches.states = self._position.after_receipts()
 
     def receive(self, delivery: tuple[Any, Receipt]) -> Any:
         """Keep a delivery's receipt and return its batch.
@@ -369,23 +418,33 @@ class StreamDataModule(pl.LightningDataModule):
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restore the data position, unless it was saved for other files or another data slot."""
-        self._position.load_state_dict(state_dict, self._plan())
-        readers = self._position.stored["readers"]
-        files = self._position.stored["stream"].get("files", [])
-        if readers.get("format") == FORMATS[SEQUENTIAL] and self.order == MIXED:
-            self._keep_sequential(files)
-        if _are_of(files, self.sources):
-            self._stored_readers = readers.get("num_workers")
+        if state_dict.get("readers", {}).get("format") == FORMATS[SEQUENTIAL]:
+            self._keep_sequential(state_dict)
+        stored = _migrated(state_dict, self._known_sources())
+        self._position.load_state_dict(stored, self._plan())
+        if _is_of(stored, self._known_sources()):
+            self._stored_readers = stored["readers"].get("num_workers")
 
-    def _keep_sequential(self, files: list[str]) -> None:
-        """Take the sequential order and held-out part, if they match a checkpoint's `files`."""
+    def _known_sources(self) -> list[Source]:
+        """Return the sources of the first settings and of the present ones."""
+        return [*self.sources.train, *(self._mixture or self.sources).train, *self.further_sources]
+
+    @property
+    def further_sources(self) -> list[Source]:
+        """The sources for training beside those of `train`."""
+        return []
+
+    def _keep_sequential(self, state_dict: Mapping[str, Any]) -> None:
+        """Take the sequential order and held-out part, if a checkpoint is of these files."""
+        if self.order == SEQUENTIAL:
+            return
         try:
             sequential = find_sources(
                 self.train, self.validation, self.formats, Account(), SEQUENTIAL
-            )
+            ).train
         except SettingError:  # so it is of other files, which `DataPosition.adopt` says
             return
-        if _are_of(files, sequential):
+        if _is_of(_migrated(state_dict, sequential), sequential):
             log.info("data: the checkpoint's position is in the sequential order, which goes on")
             self.order = SEQUENTIAL
             self.listed = Account()
@@ -407,12 +466,9 @@ class StreamDataModule(pl.LightningDataModule):
 
     def _reading(self) -> Reading:
         plan = self._plan()
-        files = [source.identity for part in self.recipe().ingredients for source in part.sources]
-        stream = {
-            "files": files,
-            "data_slot": self.data_slot,
-            "num_data_slots": self.num_data_slots,
-        }
+        # The first settings count too, since a restarted process may not have heard of a change.
+        sources = list(dict.fromkeys(source.identity for source in self._known_sources()))
+        stream = {"data_slot": self.data_slot, "num_data_slots": self.num_data_slots}
         readers = {
             "format": FORMATS[self.order],
             "seed": self.seed,
@@ -421,12 +477,19 @@ class StreamDataModule(pl.LightningDataModule):
             "shuffle_buffer": self.shuffle_buffer,
             "shuffle_bytes": self.shuffle_bytes,
         }
-        return Reading(plan, self.batch_size * plan.num_ranks, stream, readers)
+        return Reading(plan, self.batch_size * plan.num_ranks, sources, stream, readers)
 
 
-def _are_of(identities: list[str], sources: Sources) -> bool:
-    """Return whether a checkpoint's hashes of its files are those of these training sources."""
-    return identities[: len(sources.train)] == [source.identity for source in sources.train]
+def _migrated(state_dict: Mapping[str, Any], sources: Sequence[Source]) -> dict[str, Any]:
+    by_hash = {
+        source.identity_at(source.weight): (source.identity, source.weight) for source in sources
+    }
+    return migrate_position(state_dict, by_hash)
+
+
+def _is_of(position: Mapping[str, Any], sources: Sequence[Source]) -> bool:
+    """Return whether a saved position has a place in one of these sources."""
+    return any(source.identity in position["sources"] for source in sources)
 
 
 def _unshuffled(source: Source, formats: Formats, mixing: Mixing) -> RecordStream:

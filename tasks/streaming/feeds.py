@@ -209,6 +209,29 @@ class Mixture:
     def __init__(self, feeds: Sequence[Feed]) -> None:
         self.feeds = list(feeds)
         self._open = list(feeds)
+        self._origins = dict.fromkeys(feeds, 0)  # each feed's samples before these weights held
+
+    def state(self) -> dict[str, Any]:
+        """Return plain values for `restore`, by the identity of each source."""
+        return {
+            feed.stream.source.identity: feed.state()
+            | {"origin": self._origins[feed], "weight": feed.stream.source.weight}
+            for feed in self.feeds
+        }
+
+    def restore(self, states: Mapping[str, Any]) -> None:
+        """Let each source go on at its place. New weights hold from here on."""
+        origins = {}
+        for feed in self.feeds:
+            if state := states.get(feed.stream.source.identity):
+                feed.restore(state)
+                if (state["weight"], state["drawn"]) == (feed.stream.source.weight, feed.drawn):
+                    origins[feed] = state["origin"]
+        is_unchanged = len(origins) == len(self.feeds)
+        self._origins = origins if is_unchanged else {feed: feed.drawn for feed in self.feeds}
+
+    def _drawn(self, feed: Feed) -> int:
+        return feed.drawn - self._origins[feed]
 
     def take(self, count: int | None) -> list[Any]:
         """Return `count` samples, or all if it is None.
@@ -219,7 +242,9 @@ class Mixture:
         while self._open and (count is None or len(samples) < count):
             feed = min(
                 self._open,
-                key=lambda candidate: (candidate.drawn + 0.5) / candidate.stream.source.weight,
+                key=lambda candidate: (
+                    (self._drawn(candidate) + 0.5) / candidate.stream.source.weight
+                ),
             )
             if (sample := feed.take()) is None:
                 self._open.remove(feed)
@@ -230,7 +255,7 @@ class Mixture:
     def skip(self, count: int) -> None:
         """Skip `count` samples; see `Feed.skip`."""
         weights = [feed.stream.source.weight for feed in self.feeds]
-        before = [feed.drawn for feed in self.feeds]
+        before = [self._drawn(feed) for feed in self.feeds]
         total = sum(before) + count
         # `take` keeps every feed close to its share. So all but the last few samples can be divided
         # by the weights, and only those are dealt one by one, by the rule of `take`.
@@ -240,7 +265,7 @@ class Mixture:
             furthest_behind = min(range(len(drawn)), key=lambda i: (drawn[i] + 0.5) / weights[i])
             drawn[furthest_behind] += 1
         for feed, target in zip(self.feeds, drawn, strict=True):
-            feed.skip(target - feed.drawn)
+            feed.skip(target - self._drawn(feed))
 
     def close(self) -> None:
         """Close the files that are being read."""

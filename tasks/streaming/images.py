@@ -204,6 +204,10 @@ class CaptionStreamDataModule(_ImageDataModule):
             loaders.append(self._loader(self._zero_shot_set, collate))
         return loaders if len(loaders) > 1 else loaders[0]
 
+    @property
+    def further_sources(self) -> list[Source]:
+        return list(self._text_sources) if self.text else []
+
     def _captioned(self, train: bool) -> ImageCollate:
         encode = self.from_module("encode_caption")
         chat = self.offered("encode_conversation")

@@ -11,7 +11,6 @@ import torch.distributed as dist
 
 from dd_lightning.protocol.accounts import in_batches
 from dd_lightning.records.data_account import Account
-from dd_lightning.stored.data_position import migrate_position
 from dd_lightning.tasks.data.stream import StreamPlan
 
 from .batches import Receipt
@@ -24,12 +23,14 @@ class Reading(NamedTuple):
 
     Attributes:
         batch_size: of all ranks together.
-        stream: the files and the data slot. If they change, a saved position no longer applies.
+        sources: their identities. A saved position applies if it has one of them.
+        stream: the data slot. If it changes, a saved position no longer applies.
         readers: the loaders' settings. If they change, only the number of batches applies.
     """
 
     plan: StreamPlan
     batch_size: int
+    sources: list[str]
     stream: dict[str, Any]
     readers: dict[str, Any]
 
@@ -51,6 +52,11 @@ class DataPosition:
         self.batches += 1
         return receipt.account
 
+    def after_receipts(self) -> tuple[int, dict[int, dict[str, Any]]]:
+        """Return the batches and the readers' states, with those that are on their way."""
+        states = self.states | {receipt.reader: receipt.state for receipt in self.receipts}
+        return self.batches + len(self.receipts), states
+
     def skip_to(self, batches: int) -> None:
         """Move forward, so that no checkpoint can move the position back again."""
         self._floor = max(self._floor, batches)
@@ -66,6 +72,7 @@ class DataPosition:
         return {
             "batches": self.batches,
             "batch_size": reading.batch_size,
+            "sources": reading.sources,
             "stream": reading.stream,
             "readers": reading.readers,
             "ranks": [dict(states) for states, _ in ranks],
@@ -74,7 +81,7 @@ class DataPosition:
 
     def load_state_dict(self, state_dict: Mapping[str, Any], plan: StreamPlan) -> None:
         """Keep a checkpoint's position for `adopt`, with this rank's number of workers."""
-        self.stored = migrate_position(state_dict)
+        self.stored = dict(state_dict)
         if len(workers := self.stored["workers"]) == plan.num_ranks:
             self.stored["readers"]["num_workers"] = workers[plan.rank]
 
@@ -85,6 +92,8 @@ class DataPosition:
         self.states = {}
         self.batches = self._floor
         different = _differences(stored["stream"], reading.stream)
+        if set(stored["sources"]).isdisjoint(reading.sources):
+            different = "other files"
         if different:
             log.warning(
                 "data: the checkpoint's position (%d batches) is not used: it belongs to another "
@@ -113,7 +122,7 @@ class DataPosition:
         num_readers = reading.readers["num_workers"]
         for reader in range(num_readers):
             own_batches = len(range(reader, batches, num_readers))
-            self.states[reader] = states.get(reader, {"feeds": []}) | {"batches": own_batches}
+            self.states[reader] = states.get(reader, {"feeds": {}}) | {"batches": own_batches}
 
 
 def _differences(stored: Mapping[str, Any], ours: Mapping[str, Any]) -> str:

@@ -117,9 +117,13 @@ class Source:
     @cached_property
     def identity(self) -> str:
         """A hash that is equal for every copy of these files, wherever it is stored."""
+        return self.identity_at(1.0)
+
+    def identity_at(self, weight: float) -> str:
+        """Return a hash of the files and a weight."""
         listing = "".join(f"{file.name}\0{file.size}\0" for file in self.files)
         layout = f"{self.layers}{self.held_out is None}" if self.has_shards else ""
-        return f"{_hash(f'{listing}{self.weight}{self.part}{layout}'):016x}"
+        return f"{_hash(f'{listing}{weight}{self.part}{layout}'):016x}"
 
     def split(self) -> tuple[Source, Source, str]:
         """Return the training source, the held-out source, and a description of the latter. Slices

@@ -144,7 +144,7 @@ class TextFeed(Feed):
         )
 
     def state(self) -> dict[str, Any]:
-        state = {**super().state(), "offset": self._offset}
+        state = {**super().state(), "offset": self._offset, "length": self._length}
         if self._middles:
             state["oldest"] = next(iter(self._middles.values())).position.plain()
             state["middles"] = [
@@ -156,8 +156,14 @@ class TextFeed(Feed):
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore(state)
         self._offset = state["offset"]
+        self.drawn = self.drawn * state.get("length", self._length) // self._length
         saved = (_SavedMiddle(*values) for values in state.get("middles", ()))
-        by_age = {middle.age: middle for middle in saved}
+        # After a change of the length, a middle loses what does not fill a sequence.
+        by_age = {
+            middle.age: middle._replace(end=middle.end - (middle.end - middle.start) % self._length)
+            for middle in saved
+            if middle.end - middle.start >= self._length
+        }
         if not by_age:
             return
         # Read again from the oldest such document, to recover the token ids of every middle.

@@ -306,3 +306,25 @@ def test_a_text_without_line_ends_is_divided_between_its_characters(tmp_path):
     with texts.TextFormats()(File(str(file), "a.txt", 90_000)) as chunks:
         parts = [(chunk, Part().share(n, 7)) for chunk in range(chunks.count) for n in range(7)]
         assert "".join(one.load().content for part in parts for one in chunks.read(*part)) == text
+
+
+def test_changes_of_the_mixture_and_the_shape_repeat_nothing(stream, tmp_path):
+    web, books = (
+        str(write_texts(tmp_path / f"{first}.jsonl", map(str, range(first, first + 500))))
+        for first in (0, 500)
+    )
+    data = stream({web: 7, books: 1}, sequence_length=8)
+    batches = iter(data.train_dataloader())
+    phases = [{}, {"train": {web: 1, books: 1}}, {"train": books, "sequence_length": 6}]
+    phases += [{"train": {web: 3, books: 1}, "batch_size": 8}]
+    seen = []
+    for changes in phases:
+        data.change(**changes)
+        seen.append([next(batches) for _ in range(4)])
+    resumed = stream({web: 1, books: 3}, sequence_length=8)
+    resumed.load_state_dict(data.state_dict())
+    seen.append(train(resumed, 4))
+    numbers = [numbers_in(phase) for phase in seen]
+    assert [sum(n < 500 for n in own) / len(own) for own in numbers] == [7 / 8, 0.5, 0, 0.75, 0.25]
+    assert len({n for own in numbers for n in own}) == sum(map(len, numbers))
+    assert seen[3][0]["input_ids"].shape == (8, 6)
