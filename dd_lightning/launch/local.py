@@ -54,8 +54,15 @@ class LocalPlace(Place):
         self._children: dict[str, Child] = {}  # the latest of each role
         disk_mib = settings.faults.disk_mib
         disk = None if disk_mib is None else SmallDisk(folder / "syncer", disk_mib)
-        self.faults = RunChaos(
-            settings.faults, folder, self.jobs.joined, self._tell_proxy, say, disk, self._run_clock
+        self.faults: RunChaos = RunChaos(
+            settings.faults,
+            folder,
+            self.jobs.joined,
+            self._tell_proxy,
+            say,
+            disk,
+            self._run_clock,
+            start=self.jobs.start_if_away,
         )
 
     def run(self, view: View) -> Outcome:
@@ -82,9 +89,12 @@ class LocalPlace(Place):
             return
         if settings.proxied and not self.interrupt.requested:
             self.starter.wait_for(self.jobs.start_role(PROXY), "ready")
-        for learner in settings.learner_ids:
+        for learner in self.faults.first_learners:
             if not self.interrupt.requested:
                 self.jobs.start_role(learner_role(learner))
+
+    def expects_learners(self) -> bool:
+        return bool(self.faults.moves)
 
     def sleep(self, seconds: float) -> None:
         time.sleep(seconds)

@@ -227,7 +227,6 @@ def test_what_it_cannot_do_is_refused_by_name(overrides, said):
     ("overrides", "said"),
     [
         (["algorithm.sync_every=6"], "algorithm.sync_every: no effect under"),
-        (["simulate.joins={1: 2}"], "simulate.joins: no effect under"),
         (["chaos=kill_syncer", "chaos.at_step=15"], "chaos: kill_syncer has no effect under"),
     ],
 )

@@ -267,9 +267,9 @@ def test_ctrl_c_ends_it_with_its_summary(play, tmp_path):
     ("change", "said"),
     [
         ("simulate.restart_s=-1", "simulate.restart_s is -1"),
-        ("simulate.joins={2: 1}", "simulate.joins has learner '2'"),
+        ("simulate.joins={2: 1}", "target is 2; allowed: a learner of the run: 0, 1"),
         ("simulate.joins=[1]", "simulate.joins is"),
-        ("simulate.leaves={1: [1, 2]}", "simulate.leaves.1 is 2 s, when the learner is not there"),
+        ("simulate.leaves={1: [1, 2]}", "learner 1 is to leave at 2 s, when it is not there"),
     ],
 )
 def test_wrong_settings_are_refused_by_name(play, tmp_path, change, said):

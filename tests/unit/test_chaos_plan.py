@@ -66,7 +66,7 @@ def test_what_a_plan_needs_of_the_run():
         ({"at_step": 0}, r"chaos\.at_step is 0"),
         ({"at_step": None}, r"at_step and at_s is .*; allowed: one of the two"),
         ({"at_s": 3}, r"at_step and at_s is .*; allowed: one of the two"),
-        ({"at_step": None, "at_s": 0}, r"chaos\.at_s is 0; allowed: a number > 0"),
+        ({"at_step": None, "at_s": -1}, r"chaos\.at_s is -1; allowed: a number >= 0"),
         ({"min_left_s": 28, "at_step": 141}, r"chaos\.at_step is 141; allowed: at most 140"),
         ({"min_left_s": -1}, r"chaos\.min_left_s is -1"),
         ({"not_before": "end"}, r"chaos\.not_before is 'end'"),

@@ -170,7 +170,7 @@ def test_restarts_are_an_integer_or_auto():
 
 NO_EFFECT = [
     (["simulate.speeds=[1,0.5]"], "simulate.speeds: no effect under mode=processes"),
-    (["simulate.joins={1: 3}", "simulate.jitter=0.1"], "simulate.joins, simulate.jitter: no eff"),
+    (["simulate.speeds=[1]", "simulate.jitter=0.1"], "simulate.speeds, simulate.jitter: no eff"),
     (["mode=simulate", "launcher.step_floor_s=0.3"], "launcher.step_floor_s=0.3 has no effect"),
     (
         ["mode=simulate", "launcher.step_floor_s=0.3", "algorithm=data_parallel"],

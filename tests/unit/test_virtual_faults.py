@@ -1,4 +1,4 @@
-"""Processes of a simulated run that are frozen, killed, told to leave; who comes and goes when."""
+"""Processes of a simulated run that are frozen, killed, told to leave."""
 
 from __future__ import annotations
 
@@ -6,12 +6,9 @@ import errno
 
 import pytest
 
-from dd_lightning.experiment.settings.simulated import JoinLeaveSchedule, Move, Simulate
 from dd_lightning.lab.simulate.processes import VirtualDisk
 from dd_lightning.lab.simulate.time import Actor, VirtualTime
-from dd_lightning.settings.reading import read_struct
 from dd_lightning.transport.frames import SILENCE_S, Disconnected
-from tests.unit.test_virtual_time import SIMULATE
 from tests.virtual_links import Links, profile
 
 pytestmark = pytest.mark.unit
@@ -120,38 +117,3 @@ def test_a_short_stop_costs_no_connection():
     session.go_on()
     links.play(3 * SILENCE_S)
     assert session.open_at_syncer and session.open_at_learner
-
-
-def presence(learners=2, slots=4, joins=None, leaves=None, restart_s=4.0):
-    given = SIMULATE | {"restart_s": restart_s, "joins": joins, "leaves": leaves}
-    return JoinLeaveSchedule.of_settings(read_struct(Simulate, given, "simulate."), learners, slots)
-
-
-def test_learners_come_and_go_in_turn():
-    assert presence().first == ("0", "1") and presence().moves == ()
-    found = presence(joins={1: 5, 3: [1, 9]}, leaves={3: 4, 0: 2})
-    assert found.first == ("0",)
-    assert found.moves == (
-        Move(1.0, "3", "join"),
-        Move(2.0, "0", "leave"),
-        Move(4.0, "3", "leave"),
-        Move(5.0, "1", "join"),
-        Move(9.0, "3", "join"),
-    )
-    assert presence(leaves={0: 2}, joins={0: 3}).first == ("0", "1")
-
-
-@pytest.mark.parametrize(
-    ("change", "said"),
-    [
-        ({"joins": {4: 1}}, "simulate.joins has learner '4'; allowed: 0 to 3"),
-        ({"joins": {"x": 1}}, "simulate.joins has learner 'x'"),
-        ({"leaves": {0: -1}}, "simulate.leaves is {0: -1}; expected `float` >= 0"),
-        ({"leaves": {3: 1}}, "simulate.leaves.3 is 1 s, when the learner is not there"),
-        ({"joins": {3: [1, 2]}}, "simulate.joins.3 is 2 s, when the learner is there already"),
-        ({"restart_s": float("inf")}, "simulate.restart_s is inf"),
-    ],
-)
-def test_what_cannot_be_is_refused_by_name(change, said):
-    with pytest.raises(ValueError, match=said):
-        presence(**change)

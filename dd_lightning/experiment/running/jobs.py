@@ -54,6 +54,13 @@ class RunJobs(Supervisor):
         """Start a role's process. A learner that returns keeps the count of its restarts."""
         return self.start(self._jobs.get(role) or RoleJob(role, self, again))
 
+    def start_if_away(self, role: str) -> bool:
+        """Start a role's process unless it has one, or is about to be restarted. Say if it did."""
+        is_away = role not in self.running and role not in self.waiting
+        if is_away:
+            self.start_role(role)
+        return is_away
+
     def learners(self) -> list[Process]:
         return [found for role, found in self.running.items() if role.startswith(LEARNER_PREFIX)]
 

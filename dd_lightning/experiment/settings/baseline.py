@@ -9,6 +9,8 @@ from msgspec import Struct
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.chaos import FaultPlan
+from dd_lightning.experiment.settings.faults import LEAVE
 from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.defaults.presets import PRESETS
 from dd_lightning.settings.fields import Seconds, defaults_of, fields_of
@@ -69,19 +71,27 @@ def without_unused(values: dict[str, Any]) -> dict[str, Any]:
         for name, default in stand_in(algorithm).items()
         if name != "preset" and algorithm.get(name, default) != default
     ]
-    ignored += [key for key in ("simulate.joins", "simulate.leaves") if value_at(values, key)]
     if ignored:
         warn(f"{', '.join(ignored)}: no effect under algorithm=data_parallel.")
     used = ("preset", *fields_of(DataParallel), "max_learners")
     return values | {"algorithm": {key: algorithm[key] for key in used if key in algorithm}}
 
 
-def check_faults(kinds: frozenset[str]) -> None:
+def check_faults(plan: FaultPlan, baseline: DataParallel) -> None:
     """Refuse the faults that the baseline cannot have, and warn of those without effect."""
+    kinds = plan.kinds
+    last_moves = {move.learner: move.what for move in plan.moves}
+    for learner, what in last_moves.items():
+        if not baseline.elastic and (what == LEAVE or learner not in plan.run.learners):
+            raise SettingError(
+                f"learner {learner} {'leaves for good' if what == LEAVE else 'is a further one'}, "
+                "but algorithm=data_parallel trains only with exactly its planned machines. Choose "
+                "algorithm=data_parallel_elastic."
+            )
     if wrong := sorted(kinds & {"poison", "corrupt"}):
         raise SettingError(
             f"chaos has faults of kind {', '.join(wrong)}; allowed under algorithm=data_parallel: "
-            "kill, pause, slow, partition, flap, bandwidth."
+            "kill, pause, slow, partition, flap, bandwidth, latency, leave, join."
         )
     for kind in sorted(kinds & {"kill_syncer", "full_disk"}):
         warn(f"chaos: {kind} has no effect under algorithm=data_parallel, which has no syncer.")

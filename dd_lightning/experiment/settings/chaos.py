@@ -1,7 +1,7 @@
 """The fault plan of a run, from the settings `chaos`: checked as a whole before anything starts.
 
-A plan has one of three forms: one fault (`chaos.kind` and its settings), a list of faults
-(`chaos.faults`), or a Poisson process that draws them (`chaos.poisson`).
+A plan is a list of faults (`chaos.faults`). It may also have one fault of a preset (`chaos.kind`
+and its settings), or else a Poisson process that draws further ones (`chaos.poisson`).
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ from dd_lightning.algorithm.checks import refuse
 from dd_lightning.experiment.settings.faults import (
     BY_PROXY,
     KINDS,
+    MOVES,
     Fault,
     read_fault,
     read_kind,
     read_target,
 )
+from dd_lightning.experiment.settings.moves import Move, check_turns, moves_of
 from dd_lightning.settings.fields import ReadAs
 from dd_lightning.settings.reading import check_keys, read_struct
 from dd_lightning.syncer.folder import list_checkpoints
@@ -34,6 +36,7 @@ from dd_lightning.syncer.folder import list_checkpoints
 Positive = Annotated[float, Meta(gt=0)]
 
 
+MOST_TOLD = 20  # planned faults that a launch lists
 VERSION_0 = "-0.ckpt"  # how the name of the initial values' checkpoint ends
 
 
@@ -52,14 +55,17 @@ class ChaosSettings(Struct, frozen=True, kw_only=True):
     """`chaos.*`, but for the settings of a single fault.
 
     A fault whose moment comes before the syncer's first checkpoint waits for that. One for which
-    too little time is left does not happen, and a run whose planned fault did not happen fails.
+    too little time is left does not happen.
     """
 
     name: Annotated[str, Meta(min_length=1)]
     """The name of these faults in reports."""
     faults: list[Any] | None = []
-    """The planned faults, such as `[{kind: kill, target: 1, at_step: 200}]`. The files in
-    `conf/chaos` show every kind."""
+    """The planned faults, such as `[{kind: kill, target: 1, at_step: 200}]`, or a CSV file with
+    those keys as its columns. docs/experiments.md lists the kinds."""
+    must_fire: bool = True
+    """Whether the run fails if a planned fault does not happen. A CSV file turns that off, and
+    joins and leaves never count."""
     not_before: Literal["first_checkpoint", "start"] = "first_checkpoint"
     """Faults may happen after the syncer's `first_checkpoint`, or from the `start`."""
     min_left_s: Annotated[float, Meta(ge=0)] = 0.0
@@ -129,6 +135,8 @@ def _read_poisson(
     for index, entry in enumerate(given.faults):
         where = f"chaos.poisson.faults[{index}]."
         kind, options = read_kind(entry, where, ("target", "weight"))
+        if kind in MOVES:
+            raise refuse(f"{where}kind", kind, "any other in a Poisson process", "Draw a kill.")
         target = entry.get("target")
         if target is not None or KINDS[kind].of_syncer:
             target = read_target(kind, target, learners, where)
@@ -149,6 +157,7 @@ class RunShape:
     """What a plan must fit.
 
     Args:
+        spare: the further learners that may join.
         max_steps: of a learner; infinite where that is not known.
         step_floor_s: no step is shorter; 0 where that is not known.
         first_checkpoint_s: about when the syncer's first checkpoint is due.
@@ -156,6 +165,7 @@ class RunShape:
     """
 
     learners: tuple[str, ...]
+    spare: tuple[str, ...] = ()
     seed: int = 0
     max_steps: float
     step_floor_s: float = 0.0
@@ -174,8 +184,8 @@ class FaultPlan:
     poisson: PoissonPlan | None = None
 
     @classmethod
-    def load(cls, values: Mapping[str, Any], run: RunShape) -> FaultPlan:
-        """From the resolved settings `chaos`.
+    def load(cls, values: Mapping[str, Any], run: RunShape, more: Sequence[Any] = ()) -> FaultPlan:
+        """From the resolved settings `chaos`, with `more` entries at the end of its list.
 
         Raises:
             ValueError: a setting is wrong, a fault cannot happen in this run, or this machine
@@ -186,22 +196,21 @@ class FaultPlan:
             check_keys(values, common, "chaos.")
         given = {key: values[key] for key in common if key in values}
         chaos = read_struct(ChaosSettings, given, "chaos.")
-        forms = [key for key in ("kind", "faults", "poisson") if values.get(key)]
+        forms = [key for key in ("kind", "poisson") if values.get(key)]
         if len(forms) > 1 or (chaos.faults and chaos.name == "none"):
             raise refuse(f"chaos={chaos.name} with", forms, "one of them", "Own lists: chaos=plan.")
-        if is_single:
-            own = {key: value for key, value in values.items() if key not in common}
-            faults = [read_fault(0, own, run.learners, "chaos.")]
-        else:
-            faults = [
-                read_fault(number, entry, run.learners, f"chaos.faults[{number}].")
-                for number, entry in enumerate(chaos.faults or ())
-            ]
+        own = {key: value for key, value in values.items() if key not in common}
+        faults = [read_fault(0, own, run.learners, "chaos.")] if is_single else []
+        for index, entry in enumerate([*(chaos.faults or ()), *more]):
+            is_move = isinstance(entry, Mapping) and entry.get("kind") in MOVES
+            learners = (*run.learners, *run.spare) if is_move else run.learners
+            faults.append(read_fault(len(faults), entry, learners, f"chaos.faults[{index}]."))
         poisson = None
         if chaos.poisson is not None:
             seed = run.seed if chaos.seed is None else chaos.seed
             poisson = _read_poisson(chaos.poisson, run.learners, seed, len(faults))
         plan = cls(chaos, run, tuple(faults), poisson)
+        check_turns(run.learners, plan.moves)
         plan._check_syncers()
         plan._check_times()
         plan._check_machine()
@@ -211,6 +220,20 @@ class FaultPlan:
     def name(self) -> str:
         """The choice of the group `chaos`."""
         return self.settings.name
+
+    @property
+    def moves(self) -> list[Move]:
+        """When learners join and leave."""
+        return moves_of(self.faults)
+
+    @property
+    def waits_for_checkpoint(self) -> bool:
+        """Whether a fault waits for the syncer's first checkpoint. Joins and leaves never do."""
+        return bool(self.kinds - {*MOVES}) and self.settings.not_before == "first_checkpoint"
+
+    def must_fire(self, fault: Fault) -> bool:
+        """Whether a run fails that ends without this planned fault."""
+        return self.settings.must_fire and fault.kind not in MOVES
 
     def may_fire(self, folder: Path) -> bool:
         """Whether the syncer of the run in `folder` has a checkpoint of merged work, if needed."""
@@ -260,7 +283,9 @@ class FaultPlan:
 
     def describe(self) -> list[str]:
         """What is planned, a line each; of a Poisson process what is known before the run."""
-        lines = [f"chaos {self.name}: {fault.describe()}" for fault in self.faults]
+        lines = [f"chaos {self.name}: {fault.describe()}" for fault in self.faults[:MOST_TOLD]]
+        if (untold := len(self.faults) - MOST_TOLD) > 0:
+            lines.append(f"chaos {self.name}: and {untold} more faults")
         if self.poisson is None:
             return lines
         since, window_s = self.settings.since, self.window_s

@@ -18,7 +18,7 @@ from dd_lightning.experiment.settings.chaos import ChaosSettings, FaultPlan, Run
 from dd_lightning.experiment.settings.launcher import Launcher
 from dd_lightning.experiment.settings.learner import GROUPS, Learner
 from dd_lightning.experiment.settings.network import WanProfile
-from dd_lightning.experiment.settings.simulated import JoinLeaveSchedule, Simulate, StepTimes
+from dd_lightning.experiment.settings.simulated import Simulate, StepTimes
 from dd_lightning.experiment.settings.site_settings import SITES, Site, read_site
 from dd_lightning.experiment.settings.study import LOSS, StudyPlan
 from dd_lightning.experiment.settings.syncer_settings import OF_SYNCER, gathered
@@ -197,6 +197,7 @@ class Experiment(Struct, frozen=True, kw_only=True):
             step_floor_s = StepTimes.of_settings(self.simulate).least_s(self.learners)
         return RunShape(
             learners=tuple(map(str, range(self.learners))),
+            spare=tuple(map(str, range(self.learners, self.num_data_slots))),
             seed=self.seed,
             max_steps=self.max_steps or math.inf,
             step_floor_s=step_floor_s,
@@ -207,11 +208,7 @@ class Experiment(Struct, frozen=True, kw_only=True):
 
     def fault_plan(self) -> FaultPlan:
         """Return what `chaos` plans. Raises SettingError if that cannot happen in this run."""
-        return FaultPlan.load(self.chaos, self.run_shape)
-
-    def joins_and_leaves(self) -> JoinLeaveSchedule:
-        """Return when the learners of a simulation join and leave. Raises SettingError."""
-        return JoinLeaveSchedule.of_settings(self.simulate, self.learners, self.num_data_slots)
+        return FaultPlan.load(self.chaos, self.run_shape, self.simulate.as_faults())
 
     def learner_checkpoint_s(self, parameters: float = 0) -> float:
         """Return the seconds between the checkpoints of a learner with so many parameters."""

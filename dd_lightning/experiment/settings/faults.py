@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta, Struct, to_builtins
 
 from dd_lightning.algorithm.checks import check_choice, refuse
+from dd_lightning.settings.fields import Seconds
 from dd_lightning.settings.reading import check_keys, read_struct
 
 SYNCER = "syncer"  # as a target; all others are learners
@@ -54,6 +55,14 @@ class Bandwidth(Lasts, frozen=True):
     share: Annotated[float, Meta(gt=0, lt=1)] = 0.001  # of the link's bandwidth that is left
 
 
+class Latency(Lasts, frozen=True):
+    rtt_ms: Annotated[float, Meta(gt=0, le=60_000)] = 100.0  # is added to the link's round trip
+
+
+class Leave(Struct, frozen=True):
+    seconds: Duration | None = None  # until it joins again; None: until a `join`, or for good
+
+
 class Corrupt(Struct, frozen=True):
     seconds: Duration = 2.0
     flips: AtLeast1 | None = None  # at most so many bytes; None: one in each chunk
@@ -70,6 +79,7 @@ BY_SIGNAL = "signal"  # sent by the learner to itself at its own step, else by t
 BY_LEARNER = "learner"  # in the learner's process, at its own step or ordered by the launcher
 BY_PROXY = "proxy"  # told by the launcher
 BY_LAUNCHER = "launcher"
+JOIN, LEAVE = MOVES = ("join", "leave")  # kinds that say when a learner is there; see `moves.py`
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,11 +101,14 @@ class Kind:
 KINDS: Mapping[str, Kind] = {
     "kill": Kind(BY_SIGNAL),
     "pause": Kind(BY_SIGNAL, Lasts),
+    LEAVE: Kind(BY_LAUNCHER, Leave),  # a preemption: it gets SIGTERM, and saves
+    JOIN: Kind(BY_LAUNCHER),
     "slow": Kind(BY_LEARNER, Slow),
     "poison": Kind(BY_LEARNER, Poison),
     "partition": Kind(BY_PROXY, Lasts, "cut"),  # the path to the syncer is cut
     "flap": Kind(BY_PROXY, Flap, "cut"),  # and again and again
     "bandwidth": Kind(BY_PROXY, Bandwidth, "throttle"),
+    "latency": Kind(BY_PROXY, Latency, "delay"),
     "corrupt": Kind(BY_PROXY, Corrupt, "corrupt"),
     "kill_syncer": Kind(BY_SIGNAL, of_syncer=True),
     "full_disk": Kind(BY_LAUNCHER, FullDisk, of_syncer=True),
@@ -225,7 +238,7 @@ class When(Struct, frozen=True):
     target: int | str | None = None
     at_learner: int | str | None = None  # whose step is waited for; None: the target's
     at_step: AtLeast1 | None = None
-    at_s: Duration | None = None  # since the run's start
+    at_s: Seconds | None = None  # since the run's start
 
 
 def read_fault(
@@ -242,6 +255,8 @@ def read_fault(
     if (when.at_step is None) == (when.at_s is None):
         given = {"at_step": when.at_step, "at_s": when.at_s}
         raise refuse(f"{where}at_step and at_s", given, "one of the two, the other null")
+    if kind in MOVES and when.at_s is None:
+        raise refuse(f"{where}at_step", when.at_step, f"null under kind={kind}", "Give at_s.")
     target = read_target(kind, when.target, learners, where)
     if when.at_s is not None:
         if when.at_learner is not None:

@@ -1,4 +1,4 @@
-"""The settings `simulate.*`: how long steps take in virtual time, and when learners come and go."""
+"""The settings `simulate.*`: how long steps take in virtual time."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
@@ -46,10 +46,19 @@ class Simulate(Struct, frozen=True, kw_only=True):
     restart_s: Seconds = 4.0
     """A killed learner or syncer is back after this many seconds."""
     joins: Times | None = None
-    """The seconds at which learners join, such as `{4: 60}` or `{4: [60, 300]}` for learner 4. The
-    numbers must be below `algorithm.max_learners`."""
+    """Short for faults of the kind `join`: `{4: [60, 300]}` has the seconds at which learner 4
+    joins."""
     leaves: Times | None = None
-    """The seconds at which learners leave, in the same form. They keep their state."""
+    """Short for faults of the kind `leave`, in the same form."""
+
+    def as_faults(self) -> list[dict[str, Any]]:
+        """Return `joins` and `leaves` as entries of `chaos.faults`."""
+        return [
+            {"kind": kind, "target": learner, "at_s": at_s}
+            for kind, by_learner in (("join", self.joins), ("leave", self.leaves))
+            for learner, times in (by_learner or {}).items()
+            for at_s in (times if isinstance(times, tuple) else [times])
+        ]
 
 
 # -------------------------------------------------------------------------------------------------
@@ -182,68 +191,3 @@ def _read_run(folder: Path) -> tuple[tuple[float, ...], ...]:
     if not all(found):
         raise SettingError(f"simulate.trace {folder.name}: a learner has logged no step.")
     return found
-
-
-# -------------------------------------------------------------------------------------------------
-# Which learners join and leave a simulated run, and when.
-
-
-JOIN, LEAVE = "join", "leave"
-
-
-@dataclass(frozen=True, slots=True)
-class Move:
-    """A learner joins, or is told to leave as SIGTERM would tell it."""
-
-    at_s: float
-    learner: str
-    what: str
-
-
-@dataclass(frozen=True, slots=True)
-class JoinLeaveSchedule:
-    """`simulate.joins` and `leaves`.
-
-    Args:
-        moves: earliest first.
-        first: learners that are there from the start: all planned ones whose first move is no join.
-    """
-
-    moves: tuple[Move, ...]
-    first: tuple[str, ...]
-
-    @classmethod
-    def of_settings(cls, given: Simulate, learners: int, slots: int) -> JoinLeaveSchedule:
-        """Raises SettingError for a learner that cannot be, or that would join while it is there,
-        or leave while it is not."""
-        moves: list[Move] = []
-        for what, times_by_learner in ((JOIN, given.joins), (LEAVE, given.leaves)):
-            for key, times in (times_by_learner or {}).items():
-                learner = str(key)
-                if not learner.isdecimal() or int(learner) >= slots:
-                    raise SettingError(
-                        f"simulate.{what}s has learner {learner!r}; allowed: 0 to {slots - 1} "
-                        "(learners, or algorithm.max_learners where that is more, less one)."
-                    )
-                times = times if isinstance(times, tuple) else (times,)
-                moves += [Move(at_s, learner, what) for at_s in times]
-        moves.sort(key=lambda move: (move.at_s, int(move.learner)))
-        first_moves = {move.learner: move.what for move in reversed(moves)}
-        planned = map(str, range(learners))
-        first = tuple(learner for learner in planned if first_moves.get(learner) != JOIN)
-        _check_turns(moves, first)
-        return cls(tuple(moves), first)
-
-
-def _check_turns(moves: list[Move], first: tuple[str, ...]) -> None:
-    """Each learner must join and leave in turn."""
-    there = set(first)
-    for move in moves:
-        if (move.what == JOIN) == (move.learner in there):
-            state = "there already" if move.what == JOIN else "not there"
-            raise SettingError(
-                f"simulate.{move.what}s.{move.learner} is {move.at_s:g} s, when the learner is "
-                f"{state}; allowed: joins and leaves of a learner in turn. One below `learners` is "
-                "there from the start unless its first move is a join."
-            )
-        (there.add if move.what == JOIN else there.discard)(move.learner)

@@ -18,6 +18,7 @@ from dd_lightning.experiment.settings.baseline import is_data_parallel
 from dd_lightning.experiment.settings.chaos import FaultPlan
 from dd_lightning.experiment.settings.defaults import defaults_of_launch
 from dd_lightning.experiment.settings.experiment import Experiment
+from dd_lightning.experiment.settings.fault_log import with_logged_faults
 from dd_lightning.experiment.settings.launcher import LAST, Launcher, check_port_is_free
 from dd_lightning.experiment.settings.loggers import CSV, completed
 from dd_lightning.experiment.settings.network import WanProfile
@@ -139,6 +140,8 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
     is_auto = isinstance(trainer, Mapping) and trainer.get("accelerator", "auto") == "auto"
     if is_auto and values.get("mode") == "simulate":  # the same sums on every machine
         values["trainer"]["accelerator"] = "cpu"
+    if isinstance(values.get("chaos"), Mapping):
+        values["chaos"] = with_logged_faults(values["chaos"])
     experiment = read_struct(Experiment, values)
     launcher = experiment.launcher
     check_overrides(values, experiment.learner.overrides or {})
@@ -147,8 +150,6 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
     if launcher.is_local:
         check_port_is_free(launcher.listen, experiment.syncers)
     values["logger"] = completed(experiment.logger or {}, launcher)
-    if experiment.is_simulated:
-        experiment.joins_and_leaves()
     for sentence in _without_effect(experiment):
         warn(sentence)
     network, faults = _network_and_faults(experiment)
@@ -177,7 +178,7 @@ def _network_and_faults(experiment: Experiment) -> tuple[WanProfile, FaultPlan]:
     network = WanProfile.from_config(experiment.network)
     faults = experiment.fault_plan()
     if experiment.baseline:
-        baseline.check_faults(faults.kinds)
+        baseline.check_faults(faults, experiment.baseline)
     if experiment.launcher.is_local:
         return network, faults
     name = experiment.launcher.name
@@ -208,7 +209,7 @@ def _for_this_run(experiment: Experiment, network: WanProfile, faults: FaultPlan
     gpus = [site.own_gpus.memory_gb for site in experiment.sites.values() if site.own_gpus]
     if gpus and syncer.gpu_memory_gb is None:
         syncer = replace(syncer, gpu_memory_gb=float(min(gpus)))
-    if faults.kinds and faults.settings.not_before == "first_checkpoint":  # they are planned by it
+    if faults.waits_for_checkpoint:  # they are planned by it
         syncer = replace(syncer, checkpoint_every_s=syncer.least_checkpoint_s)
     return syncer
 
@@ -216,11 +217,7 @@ def _for_this_run(experiment: Experiment, network: WanProfile, faults: FaultPlan
 def _without_effect(experiment: Experiment) -> Iterator[str]:
     """A sentence for each setting of `simulate` that does nothing, or that another one replaces."""
     given = experiment.simulate
-    changed = [
-        name
-        for name in ("speeds", "trace", "joins", "leaves", "parameters")
-        if getattr(given, name)
-    ]
+    changed = [name for name in ("speeds", "trace", "parameters") if getattr(given, name)]
     changed += [] if given.distribution == "constant" else ["distribution"]
     changed += ["jitter"] if given.jitter else []
     if not experiment.is_simulated:

@@ -16,6 +16,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -24,12 +25,15 @@ from dd_lightning.experiment.settings.faults import (
     AWAY,
     BY_LEARNER,
     BY_PROXY,
+    JOIN,
     KINDS,
+    MOVES,
     Fault,
     Fired,
     fault_rows,
     proxy_command,
 )
+from dd_lightning.experiment.settings.moves import moves_of, there_at_first
 from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, append
 from dd_lightning.records.tape_parts import NewRows
 from dd_lightning.supervision.processes import Process
@@ -189,6 +193,10 @@ class RunChaos:
             only.
         clock: seconds since the run's start; None before it has begun.
         wall: the clock by which learners note when they carried something out.
+        start: starts the process of a role that joins, and returns False while it still has one.
+
+    Attributes:
+        moves: the joins and leaves that are still to come.
     """
 
     def __init__(
@@ -201,6 +209,7 @@ class RunChaos:
         disk: Any,
         clock: Callable[[], float | None],
         wall: Callable[[], float] = time.time,
+        start: Callable[[str], bool] = lambda role: False,
     ) -> None:
         self._plan, self._folder, self._find, self._tell_proxy = plan, folder, find, tell_proxy
         self._paused: list[Process] = []
@@ -214,6 +223,9 @@ class RunChaos:
         self._faults = {fault.number: fault for fault in plan.faults}
         self._fired: dict[int, Fired] = {}
         self._fired_before = {row["number"] for row in NewRows(folder / FIRED).read()}
+        self._start = start
+        self.moves = moves_of(new for new in plan.faults if new.number not in self._fired_before)
+        self.first_learners = there_at_first(plan.run.learners, self.moves)
         self._ordered: set[int] = set()  # of a learner, which has not reported it yet
         self._asked: list[Fault] = []  # by a learner at its step, for the launcher to carry out
         self._reports = {
@@ -242,6 +254,7 @@ class RunChaos:
         if now_s is None:
             return
         self._now_s = now_s
+        self.move(now_s)
         if self._full_until_s is not None and now_s >= self._full_until_s:
             self._free_disk()
         self._read_reports()
@@ -251,9 +264,26 @@ class RunChaos:
         if not self._may_fire:
             return
         for fault in self._plan.faults:
-            if fault.at_s is not None and fault.at_s <= now_s and self._is_due(fault):
+            has_come = fault.at_s is not None and fault.at_s <= now_s
+            if has_come and fault.kind not in MOVES and self._is_due(fault):
                 self._fire(fault)
         self._poll_poisson()
+
+    def move(self, now_s: float) -> None:
+        """Let learners join and leave. One that is not ready for its move makes it once it is."""
+        unready = set()
+        for move in list(takewhile(lambda move: move.at_s <= now_s, self.moves)):
+            role = move.fault.role
+            if role in unready:
+                continue
+            if move.what != JOIN and (process := self._find(role)):
+                process.terminate()
+            elif move.what != JOIN or not self._start(role):
+                unready.add(role)
+                continue
+            self.moves.remove(move)
+            if move.what == move.fault.kind:
+                self._note(move.fault, now_s)
 
     def release(self) -> None:
         """The processes are about to be ended: nothing stays stopped or full."""
@@ -294,8 +324,13 @@ class RunChaos:
             f"from {settings.since} on (chaos.not_before={settings.not_before}) and with "
             f"chaos.min_left_s={settings.min_left_s:g} s of steps left{advice}"
             for fault in new
-            if whole and fault.number not in self._fired
+            if whole and fault.number not in self._fired and self._plan.must_fire(fault)
         ]
+        late = [fault for fault in new if fault.number not in self._fired]
+        if whole and late and not problems:
+            self._say(
+                f"note: the run was over before {len(late)} faults, from {late[0].describe()} on"
+            )
         has_fired = self._fired_before or any(
             one.fired_s is not None for one in self._fired.values()
         )

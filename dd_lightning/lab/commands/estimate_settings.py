@@ -57,7 +57,7 @@ def left_out(keys: Iterable[str], settings: Settings, also_used: Iterable[str]) 
     of_mode = OF_SIMULATION if settings.experiment.is_simulated else ()
     used = (*USED, *also_used, *of_mode)
     unused = [key for key in keys if key not in GROUPS and not is_below(key, used)]
-    events = ["network.outages", *(f"simulate.{n}" for n in ("trace", "jitter", "joins", "leaves"))]
+    events = ["network.outages", "simulate.trace", "simulate.jitter"]
     unused += [key for key in events if value_at(values, key)]
     if settings.faults.kinds:
         unused.append("chaos")

@@ -146,12 +146,13 @@ class Serializer:
 COMMANDS: Mapping[str, tuple[str, ...]] = {
     "cut": ("seconds", "times", "every_s"),
     "throttle": ("seconds", "share"),
+    "delay": ("seconds", "rtt_ms"),
     "corrupt": ("seconds", "flips"),
 }
 
 
 class PathFaults:
-    """Faults of all connections of one learner: cut, throttled or corrupted.
+    """Faults of all connections of one learner: cut, throttled, delayed or corrupted.
 
     Every fault has a duration, so a path heals by itself whatever becomes of who ordered it. A cut
     holds bytes back, as an outage of the profile does; nothing is lost.
@@ -166,6 +167,8 @@ class PathFaults:
         self._link, self._region, self._start, self._rng = link, region, start, rng
         self._throttles: dict[Direction, Serializer] = {}
         self._throttled_until = self._corrupt_until = NEVER
+        self._delayed_until = NEVER
+        self._delay_s = 0.0  # in each direction
         self._flips_left: int | None = None  # None: no limit
 
     def apply(self, command: Mapping[str, Any], now: float) -> None:
@@ -193,6 +196,9 @@ class PathFaults:
             self._throttled_until = now + seconds
             for direction in ("up", "down"):
                 self._throttles[direction] = Serializer(share * rate_bit_s(self._link, direction))
+        elif do == "delay":
+            self._delayed_until = now + seconds
+            self._delay_s = command["rtt_ms"] / 2e3
         else:
             self._corrupt_until = now + seconds
             self._flips_left = command.get("flips")
@@ -210,6 +216,10 @@ class PathFaults:
         if since >= self._throttled_until:
             return NEVER
         return min(self._throttles[direction].reserve(since, num_bytes), self._throttled_until)
+
+    def delay_s(self, now: float) -> float:
+        """How much later bytes arrive that leave now."""
+        return self._delay_s if now < self._delayed_until else 0.0
 
     def is_corrupt(self, now: float) -> bool:
         """Whether `alter` changes what comes now."""
@@ -365,6 +375,8 @@ class LinkPath:
         jitter_ms = self._link.jitter_ms
         jitter_s = abs(self._rng.gauss(0.0, jitter_ms)) / 1e3 if jitter_ms else 0.0
         arrival = left + self._one_way_s + jitter_s + self._recovery_s(num_bytes)
+        if self._faults is not None:
+            arrival += self._faults.delay_s(left)
         arrival = self._after_outages(begin, left, max(arrival, self._last), first_timeout_s)
         self._last = arrival
         return arrival

@@ -121,9 +121,12 @@ class DataParallelRun:
     def _start(self, writer: TapeWriter) -> None:
         values, settings = self._values, self._settings
         experiment = settings.experiment
-        count, seed = experiment.learners, experiment.seed
+        seed = experiment.seed
+        count = max(
+            [experiment.learners, *(int(move.learner) + 1 for move in settings.faults.moves)]
+        )
         assert experiment.baseline is not None  # which has chosen this class
-        self._tape = JobTape(writer, settings)
+        self._tape = JobTape(writer, settings, count)
         times = StepTimes.of_settings(experiment.simulate)
         network = settings.network
         if settings.faults.needs_proxy and not network.needs_proxy:

@@ -12,6 +12,8 @@ and `JobTape` writes down what happens. What a failure loses:
 - Elastic: the survivors hold all of the state, so no other step is lost. They stand still for
   `downscale_s`, go on without the member, and stand still for `upscale_s` when it comes back. If
   nobody survives, the first member that is back goes on from the last checkpoint.
+- A member that is told to leave has the time to save, as a learner has. So the job loses only that
+  step, and stands still as above. A late one delays the start of a job that is not elastic.
 - Further failures while the job stands still cost nothing of their own.
 """
 
@@ -30,18 +32,23 @@ from msgspec import structs
 from torch import Tensor
 
 from dd_lightning.algorithm.grace import quantile
+from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.baseline import DataParallel
 from dd_lightning.experiment.settings.chaos import FaultPlan
 from dd_lightning.experiment.settings.faults import (
     AWAY,
     BY_PROXY,
+    JOIN,
     KINDS,
+    LEAVE,
+    MOVES,
     SYNCER,
     Fault,
     Fired,
     fault_rows,
     proxy_command,
 )
+from dd_lightning.experiment.settings.moves import there_at_first
 from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.lab.network.link import Direction, LinkModel, LinkPath, PathFaults
@@ -50,6 +57,7 @@ from dd_lightning.stored.event_log import SCHEMA
 from dd_lightning.syncer.status import package_versions, without_paths
 
 INFINITY = float("inf")
+LEFT = "left"  # why a member is lost that was told to leave
 # To each peer on AWS, where NCCL opens the most: NCCL_SOCKET_NTHREADS=2, NCCL_NSOCKS_PERTHREAD=8.
 NCCL_CONNECTIONS = 16
 
@@ -195,7 +203,11 @@ class FaultTimes:
     def __init__(self, plan: FaultPlan, max_steps: int) -> None:
         self._plan, self._max_steps = plan, max_steps
         self._is_open = False
-        self._due: list[tuple[float, Fault]] = []  # planned ones
+        self._moves = plan.moves
+        # planned ones; joins and leaves wait for no checkpoint
+        self._due = [
+            (move.at_s, move.fault) for move in self._moves if move.what == move.fault.kind
+        ]
         self._waiting: list[Fault] = []  # planned ones, for a member that is away
         self._at_steps = [fault for fault in plan.faults if fault.at_step is not None]
         self._at_steps.sort(key=lambda fault: fault.at_step)
@@ -215,7 +227,9 @@ class FaultTimes:
         if not self._is_open:
             self._is_open = True
             timed = [fault for fault in self._plan.faults if fault.at_s is not None]
-            self._due += [(max(fault.at_s, now), fault) for fault in timed]
+            self._due += [
+                (max(fault.at_s, now), fault) for fault in timed if fault.kind not in MOVES
+            ]
 
     def stepped(self, now: float, step: int, step_s: float) -> None:
         """The job has done so many steps.
@@ -246,6 +260,16 @@ class FaultTimes:
 
     # What the job asks.
 
+    def late_ones(self, count: int) -> dict[int, float]:
+        """Return those of so many members that are not there at first, and when they join."""
+        first = there_at_first(self._plan.run.learners, self._moves)
+        return {member: self.join_s(member) for member in range(count) if str(member) not in first}
+
+    def join_s(self, member: int, after_s: float = -1.0) -> float:
+        """Return when the member next joins; infinity if it never does."""
+        joins = (move for move in self._moves if (move.what, move.learner) == (JOIN, str(member)))
+        return next((move.at_s for move in joins if move.at_s > after_s), INFINITY)
+
     @property
     def next_s(self) -> float:
         """When the next fault fires; infinity where none is known."""
@@ -270,7 +294,7 @@ class FaultTimes:
             why = "too little of the run was left"
         elif fault.target.startswith(SYNCER):
             why = "there is no syncer"
-        elif int(fault.target) in away:
+        elif int(fault.target) in away and fault.kind != JOIN:
             if fault.poisson is None:
                 self._waiting.append(fault)
                 return None
@@ -291,6 +315,7 @@ class FaultTimes:
         """Planned faults of members that did not fire, in words."""
         fired = {number for number, one in self._fired.items() if one.fired_s is not None}
         missing = [fault for fault in self._plan.faults if fault.number not in fired]
+        missing = list(filter(self._plan.must_fire, missing))
         return [fault.describe() for fault in missing if not fault.target.startswith(SYNCER)]
 
     @property
@@ -356,11 +381,11 @@ class JobTape:
     still are not. A new group of members (after a failure) is a new incarnation of each.
     """
 
-    def __init__(self, writer: TapeWriter, settings: Settings) -> None:
+    def __init__(self, writer: TapeWriter, settings: Settings, members: int) -> None:
         experiment = settings.experiment
         self._writer = writer
         self._micro_batches = experiment.trainer["accumulate_grad_batches"]  # per step and member
-        self._members = [MemberCounts() for _ in range(experiment.learners)]
+        self._members = [MemberCounts() for _ in range(members)]
         self._unsafe: list[Mapping[int, int]] = []  # tokens of the steps since the last checkpoint
         self._stats_s = 0.0
         self._stands_for = experiment.simulate.parameters
@@ -602,6 +627,12 @@ class Course:
     _stepped_s: float = 0.0  # of all steps made
     _made: int = 0
 
+    def __post_init__(self) -> None:
+        self._away = self.faults.late_ones(len(self.durations))
+        if self._away and not (self.settings.elastic and self.members):  # it cannot begin yet
+            self.now = (min if self.settings.elastic else max)(self._away.values())
+            self._away = {member: at_s for member, at_s in self._away.items() if at_s > self.now}
+
     @property
     def members(self) -> tuple[int, ...]:
         return tuple(k for k in range(len(self.durations)) if k not in self._away)
@@ -677,13 +708,18 @@ class Course:
         at_s, member = max(at_s, self.now), int(fault.target)
         if fault.kind == "kill":
             return _Effect(at_s, member, 0.0, at_s, at_s + self.restart_s, "killed")
+        if fault.kind == LEAVE:
+            back_s = self.faults.join_s(member, after_s=fault.at_s)
+            return _Effect(at_s, member, 0.0, at_s, back_s, LEFT)
+        if fault.kind == JOIN:  # `_away` has its time
+            return None
         if fault.kind == "slow":
             self._slow[member] = (at_s + fault.options["seconds"], fault.options["factor"])
             return None
         seconds = fault.options["seconds"]
         if KINDS[fault.kind].by == BY_PROXY:
             self.ring.disturb(at_s, member, proxy_command(fault))
-        if seconds <= self.lease_s or fault.kind == "bandwidth":
+        if seconds <= self.lease_s or fault.kind in ("bandwidth", "latency"):
             return _Effect(at_s, member, seconds) if fault.kind == "pause" else None
         return _Effect(at_s, member, seconds, at_s + self.lease_s, at_s + seconds, "lease")
 
@@ -693,17 +729,22 @@ class Course:
         self.faults.stood_still(effect.lost_s - effect.at_s)
         self.now = effect.lost_s
         self._remove(effect)
-        self._reorganize(self.settings.downscale_s)
+        self._reorganize(self.settings.downscale_s, is_saved=effect.cause == LEFT)
 
-    def _reorganize(self, seconds: float) -> None:
+    def _reorganize(self, seconds: float, is_saved: bool = False) -> None:
         """Who is left stands still for so long, and goes on in a new group. If nobody is, or if
-        nobody may be missing, the job goes back to its checkpoint."""
+        nobody may be missing, the job waits, and goes back to its checkpoint if it is unsaved."""
         if self.settings.elastic and self.members:
             self._stand_still(self.now + seconds)
-        if not self.settings.elastic or not self.members:
-            self._restart()
+        back = [] if self.settings.elastic and self.members else self._await_members()
+        if back and not is_saved:
+            raise JobLost
         self.ring.connect_anew()
         self.tape.goes_on(self.members)
+        for member in back:
+            self.tape.joined(member, self.now, "checkpoint", self.step)
+        if back:
+            self.faults.back(self.members, self.now)
 
     def _remove(self, effect: _Effect) -> None:
         self.tape.died(effect.member, effect.lost_s, effect.cause)
@@ -733,15 +774,18 @@ class Course:
                 self.tape.joined(member, self.now, "peer", self.step)
         self.faults.back(self.members, self.now)
 
-    def _restart(self) -> None:
-        """Wait for the members that are needed, and go back to the last checkpoint."""
+    def _await_members(self) -> list[int]:
+        """Wait for the members that are needed, and return those that have come back."""
         while True:
             if self.settings.elastic:
                 until = max(self.now, min(self._away.values()))
             else:  # the others' processes must begin anew too
                 until = max(self.now + self.restart_s, *self._away.values())
+            if until == INFINITY:
+                raise SettingError(f"all machines have left for good by {self.now:g} s.")
             self._stand_still(until)
             if self.settings.elastic or max(self._away.values()) <= until:
                 break
+        back = [member for member, at_s in self._away.items() if at_s <= self.now]
         self._away = {member: at_s for member, at_s in self._away.items() if at_s > self.now}
-        raise JobLost
+        return back

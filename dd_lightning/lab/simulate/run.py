@@ -21,7 +21,7 @@ from dd_lightning.experiment.running.course import Place, Run
 from dd_lightning.experiment.running.jobs import RunJobs
 from dd_lightning.experiment.running.roles import SYNCER, learner_role, syncer_index, syncer_role
 from dd_lightning.experiment.running.view import View
-from dd_lightning.experiment.settings.simulated import JOIN, Move, StepTimes
+from dd_lightning.experiment.settings.simulated import StepTimes
 from dd_lightning.experiment.settings.tree import Settings
 from dd_lightning.experiment.training.evaluator import INITIAL
 from dd_lightning.experiment.training.task import prepare_task
@@ -49,7 +49,6 @@ from dd_lightning.theta import put_together, read_checkpoint
 from dd_lightning.transport.addresses import part_folder
 
 END_STAGE_S = 0.5  # of virtual time: how often processes that are ending are looked at
-MOVE_POLL_S = 0.1  # of virtual time: how often a learner that is away is looked for, to leave
 END_REAL_S = 1.5  # of real time, for each of two stages: an interrupted run ends within 5 s
 
 
@@ -84,8 +83,6 @@ class VirtualPlace(Place):
     ) -> None:
         super().__init__(settings, folder, view.say)
         self.time, self._data = VirtualTime(), data
-        schedule = settings.experiment.joins_and_leaves()
-        self._first, self._moves = schedule.first, list(schedule.moves)  # those still to come
         self._evaluator = VirtualEvaluator(settings.values, folder)
         self._points = CurvePoints(
             settings.experiment, self._evaluator.count_weights if draw else None
@@ -93,7 +90,6 @@ class VirtualPlace(Place):
         self._evaluated: Path | None = None
         controlled = settings.learner_ids if settings.faults.needs_proxy else ()
         given = self._given = settings.experiment.simulate
-        self._barrier = StartBarrier(map(int, self._first) if given.start == "together" else ())
         stand_in = StandIn(given.parameters, given.step_s, view.say) if given.parameters else None
         syncers = settings.experiment.syncers
         self._rack = Rack(syncers) if syncers > 1 else None
@@ -108,7 +104,7 @@ class VirtualPlace(Place):
         self._durations: dict[int, Iterator[float]] = {}  # of steps, by learner
         self._lives: Counter[str] = Counter()  # by role
         self.jobs = RunJobs(settings, folder, self._start_process, view.say, clock)
-        self.faults = RunChaos(
+        self.faults: RunChaos = RunChaos(
             settings.faults,
             folder,
             self.jobs.joined,
@@ -117,7 +113,10 @@ class VirtualPlace(Place):
             self._disk,
             clock,
             clock,
+            self.jobs.start_if_away,
         )
+        together = self.faults.first_learners if given.start == "together" else ()
+        self._barrier = StartBarrier(map(int, together))
 
     def prepare(self) -> None:
         prepare_task(self.settings.values, self._data, self.folder)
@@ -177,15 +176,15 @@ class VirtualPlace(Place):
         """The syncer and the first learners begin now; the others are planned."""
         for index in reversed(range(self.settings.experiment.syncers)):
             self.jobs.start_role(syncer_role(index))
-        for learner in self._first:
+        for learner in self.faults.first_learners:
             self.jobs.start_role(learner_role(learner))
-        for move in self._moves:
-            self.time.at(move.at_s, lambda move=move: self._move(move))
+        for move in self.faults.moves:
+            self.time.at(move.at_s, self._move)
         self._evaluate_regularly()
 
     def expects_learners(self) -> bool:
         """Whether somebody is still to join or leave."""
-        return bool(self._moves)
+        return bool(self.faults.moves)
 
     def evaluate(self) -> None:
         """Evaluate the last checkpoint."""
@@ -193,12 +192,7 @@ class VirtualPlace(Place):
 
     def end(self) -> list[str]:
         """Learners leave, then the syncer ends, as on SIGTERM; who takes long is killed."""
-        for move in self._moves:
-            self.say(
-                f"warning: simulate.{move.what}s.{move.learner} has no effect: the run was over "
-                f"before {move.at_s:g} s"
-            )
-        self._moves.clear()
+        self.faults.moves.clear()
         self._end_stage(lambda role: syncer_index(role) is None)
         self._end_stage(lambda role: syncer_index(role) is not None)
         return []
@@ -215,21 +209,10 @@ class VirtualPlace(Place):
                 self.say(f"{child.name} did not end within {END_REAL_S:g} s and was killed")
                 child.kill()
 
-    def _move(self, move: Move) -> None:
-        """A learner joins or is told to leave; one that is away leaves once it is back."""
-        role = learner_role(move.learner)
-        child = self.jobs.running.get(role)
-        is_over = SYNCER not in self.jobs.running and SYNCER not in self.jobs.waiting
-        if is_over or move not in self._moves:
-            return
-        if move.what == JOIN and child is None and role not in self.jobs.waiting:
-            self.jobs.start_role(role)
-        elif move.what != JOIN and child is not None and self.jobs.joined(role) is child:
-            child.terminate()
-        else:
-            self.time.at(self.time.now + MOVE_POLL_S, lambda: self._move(move))
-            return
-        self._moves.remove(move)
+    def _move(self) -> None:
+        """Let learners join and leave at their exact times, as long as the run has a syncer."""
+        if SYNCER in self.jobs.running or SYNCER in self.jobs.waiting:
+            self.faults.move(self.time.now)
 
     def _evaluate_regularly(self) -> None:
         def evaluate() -> None:
