@@ -21,15 +21,18 @@ def migrate_position(
     """
     absent: dict[str, Any] = {"batches": 0, "batch_size": None, "stream": {}, "workers": []}
     readers = {"shuffle_bytes": SHUFFLE_BYTES, **stored.get("readers", {})}
-    position = {**absent, "sources": [], **stored, "readers": readers}
+    position = {**absent, **stored, "readers": readers}
     if "files" not in position["stream"]:
         return position
-    position["stream"] = dict(position["stream"])
-    listed = [sources.get(name, (name, 0.0)) for name in position["stream"].pop("files")]
-    position["sources"] = [name for name, _ in listed]
+    stream = dict(position["stream"])
+    listed = [sources.get(name) for name in stream.pop("files")]
+    known = [source for source in listed if source is not None]
+    if len(known) < len(listed):  # it is of other files, or nobody can tell
+        return position | {"stream": {}, "ranks": []}
+    position["stream"] = stream
 
     def by_source(places: list[dict[str, Any]]) -> dict[str, Any]:
-        pairs = zip(listed, places, strict=False)
+        pairs = zip(known, places, strict=False)
         return {name: place | {"origin": 0, "weight": weight} for (name, weight), place in pairs}
 
     position["ranks"] = [

@@ -15,7 +15,6 @@ import numpy as np
 from torch.utils.data import DataLoader
 
 from dd_lightning.errors import SettingError
-from dd_lightning.learner.options import is_batch_size
 from dd_lightning.records.data_account import Account
 from dd_lightning.tasks.group_losses import GroupedCollate
 
@@ -25,7 +24,7 @@ from .own import REVISION
 from .ready import ReadyShards
 from .shards import Manifest, Shard, read_manifest
 from .split import ALPHA, NATURAL, deal_samples, own_samples
-from .stream import ShardLoader, ShardStream, StreamPlan
+from .stream import ShardStream, StreamPlan
 
 log = logging.getLogger(__name__)
 
@@ -106,8 +105,6 @@ class ShardDataModule(pl.LightningDataModule):
         self.validation_samples = validation_samples
         self.validation_half = validation_half
         self.samples_consumed = 0
-        self._present_batch_size = batch_size
-        self._unequal = 0  # samples that `change` has added to the batches so far
         self._stream: ShardStream | None = None
         self._is_prepared = False
 
@@ -135,23 +132,7 @@ class ShardDataModule(pl.LightningDataModule):
     @property
     def batches_consumed(self) -> int:
         """Training batches that reached the model on this rank, restored ones included."""
-        return (self.samples_consumed - self._unequal) // self.batch_size
-
-    def change(self, batch_size: int | None = None, **others: Any) -> None:
-        """Train with another batch size from the next batch on. The attribute stays as it was.
-
-        Raises:
-            ValueError: another setting is given, or a wrong value.
-        """
-        for name in others:
-            raise SettingError(f"task.data.{name} cannot change in a run; allowed: batch_size")
-        if batch_size is None:
-            return
-        if not is_batch_size(batch_size):
-            raise SettingError(f"task.data.batch_size is {batch_size!r}; allowed: an integer >= 1")
-        self._present_batch_size = batch_size
-        if self._stream is not None:
-            self._stream.batch_size = batch_size
+        return self.samples_consumed // self.batch_size
 
     @cached_property
     def folder(self) -> Path:
@@ -212,13 +193,13 @@ class ShardDataModule(pl.LightningDataModule):
             self.folder,
             shards,
             plan,
-            self._present_batch_size,
+            self.batch_size,
             collate=self.collate(),
             read=self._read(),
             owned=self._owned(shards, plan),
         )
         self._stream.start = self.samples_consumed
-        return ShardLoader(self._stream, self.num_workers)
+        return DataLoader(self._stream, batch_size=None, num_workers=self.num_workers)
 
     def _owned(self, shards: Sequence[Shard], plan: StreamPlan) -> dict[int, np.ndarray] | None:
         if self.split.name == "iid":
@@ -275,9 +256,7 @@ class ShardDataModule(pl.LightningDataModule):
             batch = self.augment(
                 batch, (plan.seed, plan.data_slot, plan.rank, self.samples_consumed)
             )
-            size = len(next(iter(batch.values())))
-            self.samples_consumed += size
-            self._unequal += size - self.batch_size
+            self.samples_consumed += self.batch_size
             if self._stream is not None:
                 self._stream.start = self.samples_consumed  # where a new iteration begins
         return batch
@@ -286,7 +265,6 @@ class ShardDataModule(pl.LightningDataModule):
         return {
             "samples": self.samples_consumed,
             "batches": self.batches_consumed,
-            **({"unequal": self._unequal} if self._unequal else {}),
             "stream": self._identity(),
         }
 
@@ -308,7 +286,6 @@ class ShardDataModule(pl.LightningDataModule):
             )
             return
         self.samples_consumed = state_dict["samples"]
-        self._unequal = state_dict.get("unequal", 0)
         if self._stream is not None:
             self._stream.start = self.samples_consumed
 
@@ -316,8 +293,8 @@ class ShardDataModule(pl.LightningDataModule):
         """Go on after the stream's first `batches` batches; never backward. Called before the
         training dataloader is made."""
         # after a change of the batch size, a checkpoint's exact place may lie within that batch
-        if (batches - 1) * self.batch_size + self._unequal >= self.samples_consumed:
-            self.samples_consumed = batches * self.batch_size + self._unequal
+        if (batches - 1) * self.batch_size >= self.samples_consumed:
+            self.samples_consumed = batches * self.batch_size
         if self._stream is not None:
             self._stream.start = self.samples_consumed
 

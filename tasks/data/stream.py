@@ -8,7 +8,6 @@ Neither RANK/WORLD_SIZE, the global random state nor the number of loader proces
 
 from __future__ import annotations
 
-import copy
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+from torch.utils.data import IterableDataset, get_worker_info
 
 from dd_lightning.errors import SettingError
 
@@ -147,21 +146,3 @@ class ShardStream(IterableDataset):
                 batch.append(loaded[1][sample])
             if batch:
                 yield self.collate(batch)
-
-
-class ShardLoader(DataLoader):
-    """Loads a `ShardStream`, whose batch size may change between two batches."""
-
-    def __init__(self, stream: ShardStream, num_workers: int) -> None:
-        super().__init__(stream, batch_size=None, num_workers=num_workers)
-
-    def __iter__(self) -> Iterator[Any]:
-        start = self.dataset.start
-        while True:
-            stream = copy.copy(self.dataset)
-            stream.start = start
-            for batch in DataLoader(stream, batch_size=None, num_workers=self.num_workers):
-                yield batch
-                start += stream.batch_size
-                if self.dataset.batch_size != stream.batch_size:
-                    break

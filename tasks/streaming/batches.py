@@ -69,7 +69,7 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
     def __init__(
         self, recipe: Recipe, plan: StreamPlan, window: int, max_skipped: float, mixing: Mixing
     ) -> None:
-        self.recipe = recipe
+        self._recipe = recipe
         self._plan = plan
         self._mixing = mixing
         self._window = window
@@ -83,7 +83,7 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
         reader = (self.start + turn) % readers
         first = len(range(reader, self.start, readers))  # this reader's batches before the start
         plan = self._plan
-        ingredients = self.recipe.ingredients
+        ingredients = self._recipe.ingredients
         with ExitStack() as stack:
             mixtures = [
                 stack.enter_context(closing(self._mixture(ingredient, reader, readers)))
@@ -106,7 +106,7 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
                         mixture.take(ingredient.count)
                         for mixture, ingredient in zip(mixtures, ingredients, strict=True)
                     ]
-                    batch = self.recipe.collate(samples, key, account)
+                    batch = self._recipe.collate(samples, key, account)
                 account.epochs = max(feed.epochs_read for feed in feeds)
                 for mixture in mixtures:
                     places = places | mixture.state()

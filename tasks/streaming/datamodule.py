@@ -7,7 +7,6 @@ its batch has reached the model, so a checkpoint is never ahead of training.
 
 from __future__ import annotations
 
-import copy
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -42,7 +41,6 @@ from .validation import draw_validation
 log = logging.getLogger(__name__)
 # Of the state in checkpoints, by order; raise when the same position would name another sample.
 FORMATS = {SEQUENTIAL: 2, MIXED: 3}
-CHANGEABLE = ("train", "batch_size", "sequence_length")
 MAX_CHECKED = 2000  # documents or images for validation that the account looks at
 
 
@@ -147,8 +145,6 @@ class StreamDataModule(pl.LightningDataModule):
         self.num_data_slots = num_data_slots
         self._plan()  # refuses a wrong slot before anything starts
         self.changes = 0  # to what the readers are to read
-        self._changed: dict[str, Any] = {}  # the settings of `change`
-        self._mixture: Sources | None = None  # of its `train`
         self.listed = Account()  # what listing the files has found
         self._read = TrainingAccount()
         self._position = DataPosition()
@@ -335,35 +331,6 @@ class StreamDataModule(pl.LightningDataModule):
     def num_workers(self, value: int | str) -> None:
         self._workers = value if value == AUTO else whole_number("num_workers", value)
 
-    def change(self, **settings: Any) -> None:
-        """Train with another `train`, `batch_size` or `sequence_length` from the next batch on.
-
-        Each source goes on at its place. The validation and the attributes stay as they were.
-
-        Raises:
-            ValueError: another setting is given, or a wrong value.
-        """
-        allowed = [name for name in CHANGEABLE if hasattr(self, name)]
-        for name, value in settings.items():
-            if name not in allowed:
-                raise SettingError(f"task.data.{name} cannot change in a run; allowed: {allowed}")
-            if value == self._changed.get(name, getattr(self, name)):
-                continue
-            if name == "train":
-                self._mixture = find_sources(
-                    value, self.validation, self.formats, Account(), self.order
-                )
-            self._changed[name] = value if name == "train" else whole_number(name, value)
-            self.changes += 1
-
-    def _present_recipe(self) -> Recipe:
-        changed = copy.copy(self)
-        vars(changed).update(self._changed, sources=self._mixture or self.sources)
-        return changed.recipe()
-
-    def _present_sources(self) -> list[Source]:
-        return [source for part in self._present_recipe().ingredients for source in part.sources]
-
     def begin(self) -> None:
         """Start a loader, behind the last batch that has reached the model."""
         if self._position.stored:
@@ -373,8 +340,7 @@ class StreamDataModule(pl.LightningDataModule):
         self._position.receipts.clear()  # of batches that were fetched ahead and never trained on
 
     def instruct(self, batches: Batches) -> None:
-        """Tell the readers what to read, and where they go on."""
-        batches.recipe = self._present_recipe()
+        """Tell the readers where they go on."""
         batches.start, batches.states = self._position.after_receipts()
 
     def receive(self, delivery: tuple[Any, Receipt]) -> Any:
@@ -420,14 +386,11 @@ class StreamDataModule(pl.LightningDataModule):
         """Restore the data position, unless it was saved for other files or another data slot."""
         if state_dict.get("readers", {}).get("format") == FORMATS[SEQUENTIAL]:
             self._keep_sequential(state_dict)
-        stored = _migrated(state_dict, self._known_sources())
+        sources = [*self.sources.train, *self.further_sources]
+        stored = _migrated(state_dict, sources)
         self._position.load_state_dict(stored, self._plan())
-        if _is_of(stored, self._known_sources()):
+        if stored["stream"]:
             self._stored_readers = stored["readers"].get("num_workers")
-
-    def _known_sources(self) -> list[Source]:
-        """Return the sources of the first settings and of the present ones."""
-        return [*self.sources.train, *(self._mixture or self.sources).train, *self.further_sources]
 
     @property
     def further_sources(self) -> list[Source]:
@@ -444,7 +407,10 @@ class StreamDataModule(pl.LightningDataModule):
             ).train
         except SettingError:  # so it is of other files, which `DataPosition.adopt` says
             return
-        if _is_of(_migrated(state_dict, sequential), sequential):
+        sequential += self.further_sources
+        ranks = _migrated(state_dict, sequential).get("ranks", ())
+        places = {name for states in ranks for state in states.values() for name in state["feeds"]}
+        if sequential[0].identity in places:
             log.info("data: the checkpoint's position is in the sequential order, which goes on")
             self.order = SEQUENTIAL
             self.listed = Account()
@@ -466,8 +432,6 @@ class StreamDataModule(pl.LightningDataModule):
 
     def _reading(self) -> Reading:
         plan = self._plan()
-        # The first settings count too, since a restarted process may not have heard of a change.
-        sources = list(dict.fromkeys(source.identity for source in self._known_sources()))
         stream = {"data_slot": self.data_slot, "num_data_slots": self.num_data_slots}
         readers = {
             "format": FORMATS[self.order],
@@ -477,7 +441,7 @@ class StreamDataModule(pl.LightningDataModule):
             "shuffle_buffer": self.shuffle_buffer,
             "shuffle_bytes": self.shuffle_bytes,
         }
-        return Reading(plan, self.batch_size * plan.num_ranks, sources, stream, readers)
+        return Reading(plan, self.batch_size * plan.num_ranks, stream, readers)
 
 
 def _migrated(state_dict: Mapping[str, Any], sources: Sequence[Source]) -> dict[str, Any]:
@@ -485,11 +449,6 @@ def _migrated(state_dict: Mapping[str, Any], sources: Sequence[Source]) -> dict[
         source.identity_at(source.weight): (source.identity, source.weight) for source in sources
     }
     return migrate_position(state_dict, by_hash)
-
-
-def _is_of(position: Mapping[str, Any], sources: Sequence[Source]) -> bool:
-    """Return whether a saved position has a place in one of these sources."""
-    return any(source.identity in position["sources"] for source in sources)
 
 
 def _unshuffled(source: Source, formats: Formats, mixing: Mixing) -> RecordStream:

@@ -241,10 +241,7 @@ class Mixture:
         samples: list[Any] = []
         while self._open and (count is None or len(samples) < count):
             feed = min(
-                self._open,
-                key=lambda candidate: (
-                    (self._drawn(candidate) + 0.5) / candidate.stream.source.weight
-                ),
+                self._open, key=lambda own: (self._drawn(own) + 0.5) / own.stream.source.weight
             )
             if (sample := feed.take()) is None:
                 self._open.remove(feed)

@@ -23,14 +23,12 @@ class Reading(NamedTuple):
 
     Attributes:
         batch_size: of all ranks together.
-        sources: their identities. A saved position applies if it has one of them.
         stream: the data slot. If it changes, a saved position no longer applies.
         readers: the loaders' settings. If they change, only the number of batches applies.
     """
 
     plan: StreamPlan
     batch_size: int
-    sources: list[str]
     stream: dict[str, Any]
     readers: dict[str, Any]
 
@@ -72,7 +70,6 @@ class DataPosition:
         return {
             "batches": self.batches,
             "batch_size": reading.batch_size,
-            "sources": reading.sources,
             "stream": reading.stream,
             "readers": reading.readers,
             "ranks": [dict(states) for states, _ in ranks],
@@ -92,8 +89,6 @@ class DataPosition:
         self.states = {}
         self.batches = self._floor
         different = _differences(stored["stream"], reading.stream)
-        if set(stored["sources"]).isdisjoint(reading.sources):
-            different = "other files"
         if different:
             log.warning(
                 "data: the checkpoint's position (%d batches) is not used: it belongs to another "

@@ -313,18 +313,14 @@ def test_changes_of_the_mixture_and_the_shape_repeat_nothing(stream, tmp_path):
         str(write_texts(tmp_path / f"{first}.jsonl", map(str, range(first, first + 500))))
         for first in (0, 500)
     )
-    data = stream({web: 7, books: 1}, sequence_length=8)
-    batches = iter(data.train_dataloader())
-    phases = [{}, {"train": {web: 1, books: 1}}, {"train": books, "sequence_length": 6}]
-    phases += [{"train": {web: 3, books: 1}, "batch_size": 8}]
-    seen = []
-    for changes in phases:
-        data.change(**changes)
-        seen.append([next(batches) for _ in range(4)])
-    resumed = stream({web: 1, books: 3}, sequence_length=8)
-    resumed.load_state_dict(data.state_dict())
-    seen.append(train(resumed, 4))
-    numbers = [numbers_in(phase) for phase in seen]
+    phases = [({web: 7, books: 1}, 8, 4), ({web: 1, books: 1}, 8, 4), (books, 6, 4)]
+    phases += [({web: 3, books: 1}, 6, 8), ({web: 1, books: 3}, 8, 4)]
+    state, numbers = None, []
+    for mixture, length, size in phases:
+        data = stream(mixture, sequence_length=length, batch_size=size)
+        if state is not None:
+            data.load_state_dict(state)
+        numbers.append(numbers_in(train(data, 4)))
+        state = data.state_dict()
     assert [sum(n < 500 for n in own) / len(own) for own in numbers] == [7 / 8, 0.5, 0, 0.75, 0.25]
     assert len({n for own in numbers for n in own}) == sum(map(len, numbers))
-    assert seen[3][0]["input_ids"].shape == (8, 6)
