@@ -39,7 +39,8 @@ def _parser() -> OneLineParser:
         "--to-step",
         type=int,
         metavar="N",
-        help="Go back to the newest checkpoint at or before this step.",
+        help="Go back to the checkpoint that was asked for at this step, or else to the newest one "
+        "before it.",
     )
     to(
         "--to-checkpoint",
@@ -181,9 +182,6 @@ def _announce(plan: Mapping[str, Any]) -> int:
 
 
 def _how_to_resume(run: StoredRun) -> str:
-    if run.settings.get("mode") == "simulate":
-        export = shlex.join(["dd-lightning", "export", str(run.folder)])
-        return f"a simulated run cannot go on; to get these weights: {export}"
     if run.settings:
         where = setting_as_typed("hydra.run.dir", run.folder)
         return f"to go on from there: dd-lightning launch launcher.resume=last {where}"

@@ -377,6 +377,10 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         Count | None, Spelled("checkpoint.keep_every_tokens"), OF_THE_RUN
     ] = None
     """The syncer keeps a checkpoint for good whenever this many more tokens are merged."""
+    keep_at_steps: Annotated[
+        list[Count] | None, Spelled("checkpoint.keep_at_steps"), OF_THE_RUN
+    ] = None
+    """The syncer keeps a checkpoint for good at each of these steps, such as `[4000, 8000]`."""
     mirror_every_s: Annotated[
         IntervalOr0 | None, Spelled("checkpoint.mirror_every_s"), OF_THE_RUN
     ] = None

@@ -112,7 +112,8 @@ class Faults(Observer):
             self._signs[SYNCER].append((event["t_s"], JOINED, text))
 
     def on_rollback(self, event: Event) -> None:
-        self.rollbacks.append(event["t_s"])
+        if not event.get("is_branch"):
+            self.rollbacks.append(event["t_s"])
         self._rolls_back = True
 
     def on_rewind(self, event: Event) -> None:

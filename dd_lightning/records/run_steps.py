@@ -60,6 +60,10 @@ class RunSteps(Observer):
         self._tokens_merged += sum(event["tokens"])
 
     def on_rollback(self, event: Event) -> None:
+        if event.get("is_branch"):  # It undoes nothing, whatever the learners last reported.
+            self.step = event["to_step"] + self._undone
+            self._marks[:] = [mark for mark in self._marks if mark[1] < self.step]
+            self._marks.add((event["t_s"], self.step))
         self._undone = self.step - event["to_step"]
 
     def _reach(self, event: Event, progress: int) -> None:

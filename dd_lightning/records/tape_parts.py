@@ -28,7 +28,7 @@ import msgspec
 
 from dd_lightning.checksums import sealed, unsealed
 from dd_lightning.errors import SettingError
-from dd_lightning.files import copy_atomically, sync_folder, write_atomically
+from dd_lightning.files import sync_folder, write_atomically
 from dd_lightning.stored.event_log import FIRST_COMPRESSED
 
 log = logging.getLogger(__name__)
@@ -178,14 +178,6 @@ def _read_parts(tape: Path, offset: int, end: int) -> Iterator[bytes]:
             lines = b"\n".rjust(following - begin)
         yield from lines[max(0, offset - begin) :].splitlines(keepends=True)
         begin += len(lines)
-
-
-def copy_tape(tape: Path, target: Path) -> None:
-    """Copy a tape that may be in use. Its parts become hard links where that is possible."""
-    copy_atomically(tape, target)
-    for path in list_parts(tape, uncompressed(target).start).values():
-        parts_folder(target).mkdir(exist_ok=True)
-        copy_atomically(path, parts_folder(target) / path.name, link=True)
 
 
 def move_tape(tape: Path, target: Path) -> None:

@@ -30,9 +30,10 @@ class CheckpointInfo(msgspec.Struct, frozen=True, dict=True, cache_hash=True):
     step: int
     tokens: int = 0  # merged
     loss: float | None = None  # the learners' mean training loss when it was written
-    is_snapshot: bool = False  # kept for `keep_every_tokens`
+    is_snapshot: bool = False  # kept for `keep_every_tokens` or `keep_at_steps`
     is_mixed: bool = False  # its fragments are not all of this step
     is_replaced: bool = False  # a recovery merge has put a learner's weights in its place
+    asked_at: tuple[int, ...] = ()  # those of `keep_at_steps`; its `step` may be a little later
 
     @functools.cached_property
     def number(self) -> tuple[int, int]:
@@ -82,6 +83,7 @@ def _describe(path: Path, _identity: tuple[int, ...]) -> CheckpointInfo:
         is_snapshot="snapshot" in core,
         is_mixed=bool(flaws(core)),
         is_replaced="replaced" in core,
+        asked_at=tuple(steps) if isinstance(steps := core.get("snapshot"), list) else (),
     )
 
 
@@ -116,12 +118,12 @@ def is_sound_with_parts(checkpoint: Path) -> bool:
 
 
 def newest_at(history: Sequence[CheckpointInfo], step: int) -> CheckpointInfo | None:
-    """Return the first of these checkpoints that is at or before a step.
+    """Return the first of these checkpoints that is at or before a step, or was asked for at it.
 
     One that was saved during a recovery bears the step at which that began. The checkpoint from
     which it began comes before it, since all its fragments are of that step.
     """
-    earlier = [info for info in history if info.step <= step]
+    earlier = [info for info in history if info.step <= step or step in info.asked_at]
     whole = (info for info in earlier if info.step == earlier[0].step and not info.is_mixed)
     return next(whole, earlier[0] if earlier else None)
 

@@ -36,7 +36,7 @@ WAITING = "the syncer has no checkpoint, and waits for a learner that holds the 
 # what a learner may tell; not how the syncer listens, or which part it has
 TOLD = ("algorithm", "timeouts", "learners", "max_steps", "budget_tokens", "seed",
         "checkpoint_every_s", "checkpoint_keep", "checkpoint_history", "keep_every_tokens",
-        "mirror_every_s")  # fmt: skip
+        "keep_at_steps", "mirror_every_s")  # fmt: skip
 
 
 def ask_learners(settings: SyncerSettings, announce: Callable[[str], None]) -> SyncerSettings:

@@ -20,9 +20,8 @@ from dd_lightning.checksums import DamagedFile, is_sound
 from dd_lightning.errors import SettingError
 from dd_lightning.files import copy_atomically
 from dd_lightning.protocol.recovery.rollback import rolled_back
-from dd_lightning.records.running_summary import STATE
+from dd_lightning.records.forks import fork_tape
 from dd_lightning.records.tape import SUMMARY, TAPE, TapeWriter, last_second
-from dd_lightning.records.tape_parts import copy_tape
 from dd_lightning.settings.masking import bare_url
 from dd_lightning.settings.yaml_files import write_stored
 from dd_lightning.stored.checkpoint import (
@@ -44,7 +43,7 @@ from dd_lightning.syncer.parts import Choice, find_checkpoint
 from dd_lightning.transport.keys import ALLOWED_FILE, LEARNER, OPERATOR, new_keys, read_allowed
 
 log = logging.getLogger(__name__)
-BRANCHED = (CONFIG, SYNCER_CONFIG, STATE)  # files of a run that a branch begins with
+BRANCHED = (CONFIG, SYNCER_CONFIG)  # files of a run that a branch begins with
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -187,19 +186,24 @@ def roll_back(run_dir: Path, to: Choice, number: int) -> dict[str, Any]:
 
 
 def branch(run_dir: Path, to: Choice, number: int, into: Path, run_id: str) -> None:
-    """Begin a new run from a checkpoint; the old run is only read."""
+    """Begin a new run from a checkpoint; the old run is only read.
+
+    The branch knows nothing of what came later: its records, token counts and place in the data
+    are those of the checkpoint.
+    """
+    target, newest = _target_and_newest(run_dir / "syncer", to)
     (into / "syncer" / UNDONE).mkdir(parents=True)
     for file in BRANCHED:
         if (run_dir / file).exists():
             copy_atomically(run_dir / file, into / file)  # with its mode: config.yaml is private
     if (run_dir / TAPE).exists():
-        copy_tape(run_dir / TAPE, into / TAPE)
+        fork_tape(run_dir, into, target.path.name)
     if started := read_started(run_dir / "syncer"):
         settings = {key: value for key, value in started.settings.items() if key != "run_id"}
         changes = {"run_id": run_id, "is_mirrored": False, "settings": settings}
         msgspec.structs.replace(started, **changes).write(into / "syncer")
-    epoch = started.epoch + 1 if started else 1
-    _write(*_target_and_newest(run_dir / "syncer", to), into, number, epoch, {"run_id": run_id})
+    epoch = 1 + max(started.epoch if started else 0, newest.core["epoch"])
+    _write(target, target, into, number, epoch, {"run_id": run_id})
 
 
 def separate_branch(run: Path, into: Path, run_id: str) -> list[str]:
@@ -248,8 +252,11 @@ def _write(
     if (into / TAPE).exists():
         now = last_second(into / TAPE)
         with contextlib.closing(TapeWriter(into / TAPE)) as tape:
-            tape.write("rollback", now, **row, file=new.name, tokens_merged=core["tokens_merged"])
             text = f"the run goes back from step {from_step} to step {to_step}"
+            if ids:
+                row["is_branch"] = True
+                text = f"this branch leaves its parent at step {to_step}"
+            tape.write("rollback", now, **row, file=new.name, tokens_merged=core["tokens_merged"])
             tape.write("note", now, text=text)
             for fields in lost:
                 tape.write("lost", now, **fields)

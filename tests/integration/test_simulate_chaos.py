@@ -12,7 +12,6 @@ import pytest
 
 from dd_lightning.cli import main
 from dd_lightning.launch.last_lines import last_line
-from dd_lightning.launch.resuming.resume import resume_run
 from dd_lightning.records import read_tape
 from tests.chaos_runs import FaultyRun, assert_accounted
 from tests.simulated_runs import Silent, prepare, settings_of, simulate
@@ -275,10 +274,3 @@ def test_ctrl_c_ends_it_with_its_summary(play, tmp_path):
 def test_wrong_settings_are_refused_by_name(play, tmp_path, change, said):
     with pytest.raises(ValueError, match=said.replace("[", r"\[")):
         prepare(settings_of(play.data, change), tmp_path, Silent())
-
-
-def test_a_simulated_run_is_not_resumed(play, tmp_path):
-    simulate(play.data, tmp_path, "trainer.max_steps=4")
-    given = {"launcher": {"resume": "last"}, "trainer": {"max_steps": 10_000}}
-    with pytest.raises(ValueError, match=r"launcher\.resume is 'last'; allowed under mode=sim"):
-        resume_run(tmp_path, given, ["trainer.max_steps=10000"])

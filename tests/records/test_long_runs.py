@@ -279,11 +279,15 @@ def test_a_compressed_run_is_replayed_branched_and_rolled_back(tmp_path, monkeyp
     assert total_of(unfinished, "tokens_merged") == total_of(summary, "tokens_merged")
     assert main(["replay", str(run)]) == 0
     assert f"equal: {summary['rounds']} merges" in capsys.readouterr().out
-    for folder, more in ((tmp_path / "b", ["--into", str(tmp_path / "b")]), (run, [])):
-        assert main(["rollback", str(run), "--to-step", "35", *more]) == 0
-        assert list(read_tape(folder / TAPE))[: len(events)] == events
-        shutil.rmtree(parts_folder(folder / TAPE))
-        assert len(read_results(folder).reader.summary()["rollbacks"]) == 1
+    assert main(["rollback", str(run), "--to-step", "35", "--into", str(tmp_path / "b")]) == 0
+    merges = [event for event in read_tape(tmp_path / "b" / TAPE) if event["event"] == "merge"]
+    assert (
+        merges and merges == [event for event in events if event["event"] == "merge"][: len(merges)]
+    )
+    assert main(["rollback", str(run), "--to-step", "35"]) == 0
+    assert list(read_tape(run / TAPE))[: len(events)] == events
+    shutil.rmtree(parts_folder(run / TAPE))
+    assert len(read_results(run).reader.summary()["rollbacks"]) == 1
 
 
 def test_the_evaluation_of_a_rollbacks_checkpoint_has_the_rollbacks_time(tmp_path):

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from dd_lightning.records import TapeError, read_tape, tape_parts
 from dd_lightning.records.running_summary import read_record
 from dd_lightning.records.tape import TAPE, TapeWriter, last_second, read_recent
-from dd_lightning.records.tape_parts import NewRows, copy_tape, parts_folder, uncompressed
+from dd_lightning.records.tape_parts import NewRows, parts_folder, uncompressed
 from dd_lightning.syncer.mirror import Mirror
 from tests.file_limits import limiter
 from tests.syncer.test_mirror import FIRST, Site
@@ -158,12 +158,6 @@ def test_a_damaged_part_costs_only_its_rows_and_a_missing_one_is_named(tape):
     part.unlink()
     with pytest.raises(TapeError, match=f"lacks the file {part.name[:15]}"):
         seconds(tape.path)
-
-
-def test_a_copy_has_the_parts(tape, tmp_path):
-    compress(tape)
-    copy_tape(tape.path, tmp_path / TAPE)
-    assert seconds(tmp_path / TAPE) == list(range(100))
 
 
 @pytest.fixture

@@ -55,11 +55,11 @@ class Targets(pl.LightningDataModule):
         return DataLoader(torch.full((4,), 5.0), 4)
 
 
-def simulate(folder, *words):
-    """Simulate the task in `folder`/run, and return that folder."""
+def simulate(folder, *words, name="run"):
+    """Simulate the task in `folder`/`name`, and return that folder."""
     (folder / "conf" / "task").mkdir(parents=True, exist_ok=True)
     (folder / "conf" / "task" / "constant.yaml").write_text(TASK)
     STEPS.clear()
     common = "task=constant mode=simulate learners=2 evaluate.points=0 trainer.gradient_clip_val=0"
     config = compose(*common.split(), *words, config_dir=folder / "conf")
-    return launch(config, folder / "run")
+    return launch(config, folder / name)

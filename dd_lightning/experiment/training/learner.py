@@ -153,7 +153,7 @@ def train(
         ckpt_weights_only=None if is_plain([module.hparams, by_slot.data.hparams]) else False,
     )
     strategy.runtime = runtime
-    if runtime is None:  # a simulated run is never resumed
+    if runtime is None:  # A simulated learner always has the run's settings.
         strategy.options = dataclasses.replace(strategy.options, settings=steered_in(values))
     last: Path | str | None = checkpoint
     if callbacks is not None:

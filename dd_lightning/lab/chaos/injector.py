@@ -35,6 +35,7 @@ from dd_lightning.experiment.settings.faults import (
 )
 from dd_lightning.experiment.settings.moves import moves_of, there_at_first
 from dd_lightning.experiment.training.faults.orders import DONE, ORDERS, append
+from dd_lightning.records.tape import TAPE, read_recent
 from dd_lightning.records.tape_parts import NewRows
 from dd_lightning.supervision.processes import Process
 
@@ -223,6 +224,9 @@ class RunChaos:
         self._faults = {fault.number: fault for fault in plan.faults}
         self._fired: dict[int, Fired] = {}
         self._fired_before = {row["number"] for row in NewRows(folder / FIRED).read()}
+        if plan.kinds and (folder / TAPE).is_file():  # A branch has those of its parent there.
+            faults = (row for row in read_recent(folder / TAPE) if row["event"] == "fault")
+            self._fired_before |= {row["number"] for row in faults if row["fired"] is not None}
         self._start = start
         self.moves = moves_of(new for new in plan.faults if new.number not in self._fired_before)
         self.first_learners = there_at_first(plan.run.learners, self.moves)

@@ -41,14 +41,16 @@ from dd_lightning.lab.simulate.shards import Rack
 from dd_lightning.lab.simulate.stand_in import StandIn
 from dd_lightning.lab.simulate.start_barrier import StartBarrier
 from dd_lightning.lab.simulate.time import VirtualTime, open_gpu
+from dd_lightning.records.tape import TAPE, last_second
 from dd_lightning.syncer.best import kept_if_best
-from dd_lightning.syncer.folder import list_checkpoints
+from dd_lightning.syncer.folder import list_checkpoints, read_started
 from dd_lightning.syncer.machine import free_cores
 from dd_lightning.syncer.settings import SyncerSettings
 from dd_lightning.theta import put_together, read_checkpoint
 from dd_lightning.transport.addresses import part_folder
 
 END_STAGE_S = 0.5  # of virtual time: how often processes that are ending are looked at
+MOST_LIVES = 10**6  # of a process in one launch; a resumed run's processes have numbers beyond
 END_REAL_S = 1.5  # of real time, for each of two stages: an interrupted run ends within 5 s
 
 
@@ -83,6 +85,10 @@ class VirtualPlace(Place):
     ) -> None:
         super().__init__(settings, folder, view.say)
         self.time, self._data = VirtualTime(), data
+        self.time.now = last_second(folder / TAPE)  # A resumed run's clock goes on.
+        started = read_started(folder / "syncer")
+        self._earlier_starts = started.epoch if started else 0
+        self._run_id = started.run_id if started else f"simulated-{settings.experiment.seed}"
         self._evaluator = VirtualEvaluator(settings.values, folder)
         self._points = CurvePoints(
             settings.experiment, self._evaluator.count_weights if draw else None
@@ -128,7 +134,8 @@ class VirtualPlace(Place):
 
     def _start_process(self, role: str, again: bool) -> VirtualProcess:
         self._lives[role] += 1
-        life, seed = self._lives[role], self.settings.experiment.seed
+        life = self._lives[role] + MOST_LIVES * self._earlier_starts
+        seed = self.settings.experiment.seed
         if (number := syncer_index(role)) is not None:
             return self._start_syncer(number, life, again)
         index = int(role.removeprefix(learner_role("")))
@@ -139,8 +146,7 @@ class VirtualPlace(Place):
 
     def _start_syncer(self, index: int, life: int, again: bool) -> VirtualSyncer:
         experiment = self.settings.experiment
-        run_id = f"simulated-{experiment.seed}"
-        config = replace(self.settings.syncer, proxied=False, run_id=run_id)
+        config = replace(self.settings.syncer, proxied=False, run_id=self._run_id)
         if parameters := self._given.parameters:
             cores = free_cores(config, self._given.syncer_cores)
             config = replace(config, stands_for=parameters, free_cores=cores)
@@ -167,6 +173,8 @@ class VirtualPlace(Place):
         if len(others) < self.settings.experiment.syncers - 1:
             return  # a part of the model is away
         if point := self._points.due(*syncer.run.position, self.time.now):
+            if self._earlier_starts:  # They have used these names.
+                point["name"] += f"-after-start-{self._earlier_starts}"
             self._evaluator.evaluate(
                 syncer.run.global_weights(others), extra=syncer.run.extra(others), **point
             )
@@ -175,11 +183,11 @@ class VirtualPlace(Place):
     def start(self) -> None:
         """The syncer and the first learners begin now; the others are planned."""
         for index in reversed(range(self.settings.experiment.syncers)):
-            self.jobs.start_role(syncer_role(index))
+            self.jobs.start_role(syncer_role(index), again=self.settings.resume is not None)
         for learner in self.faults.first_learners:
             self.jobs.start_role(learner_role(learner))
         for move in self.faults.moves:
-            self.time.at(move.at_s, self._move)
+            self.time.at(max(move.at_s, self.time.now), self._move)
         self._evaluate_regularly()
 
     def expects_learners(self) -> bool:

@@ -183,7 +183,7 @@ def run_experiment(config: DictConfig) -> Any:
             return _play_job(folder, as_job(values, hydra_config.overrides.task))
         except KeyboardInterrupt:
             if values["mode"] == "simulate" and open_run(folder).status != "finished":
-                archive_aim_run(folder, values["logger"] or {})  # it cannot be resumed
+                archive_aim_run(folder, values["logger"] or {})  # the sweep repeats it
             where = setting_as_typed("hydra.sweep.dir", str(hydra_config.sweep.dir))
             print(f"to continue: the same command with {where}", flush=True)
             raise
@@ -313,7 +313,7 @@ def _new_settings(folder: Path, values: dict[str, Any]) -> Settings:
     check_study(settings.values)
     if (folder / TAPE).exists():
         allowed = "another one (hydra.run.dir, or --folder of `dd-lightning run`)"
-        if not settings.experiment.is_simulated:  # a simulation cannot be resumed
+        if not settings.experiment.baseline:  # which cannot be resumed
             allowed += ", or launcher.resume=last to go on with that run"
         raise SettingError(
             f"the run's folder is {str(folder)!r}, which holds a run already; allowed: {allowed}."

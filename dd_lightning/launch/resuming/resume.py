@@ -68,11 +68,6 @@ def resume_run(folder: Path, given: Mapping[str, Any], overrides: Sequence[str])
     for sentence in without_effect(overrides, given, values):
         print(f"warning: {sentence}", file=sys.stderr, flush=True)
     settings = check_settings(values)
-    if settings.experiment.is_simulated:
-        raise SettingError(
-            f"{SETTING} is {settings.resume!r}; allowed under mode=simulate: null. A simulated run "
-            "is repeated exactly by its seed instead."
-        )
     check_study(settings.values)
     make_folders(folder, settings.experiment.syncers)
     changed = differences(run.settings, settings, changes)

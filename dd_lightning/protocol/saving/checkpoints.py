@@ -4,7 +4,8 @@ The driver does the work that `WriteCheckpoint` and `CopyToMirror` ask for, and 
 write and one copy are in flight at a time; whatever is asked for meanwhile is one more after it.
 
 Two kinds of checkpoint are marked, so that thinning spares them: a *snapshot* at each multiple of
-`keep_every_tokens`, and a *replaced* one, whose weights a recovery is about to overwrite.
+`keep_every_tokens` and at `keep_at_steps`, and a *replaced* one, whose weights a recovery is about
+to overwrite.
 """
 
 from __future__ import annotations
@@ -102,6 +103,8 @@ class Checkpoints:
         self._told_s = 0.0  # the interval that the operator was told
         self._is_disk_full = False
         self._saved_tokens = run.tokens_merged
+        self._saved_step = run.progress
+        self._snapshot_steps: list[int] = []  # of `keep_at_steps`, for which the newest one stands
         self._snapshot_merges = self._replaced_merges = -1
         self._keeps_replaced = False
         self.replaced: dict[str, int] | None = None  # names what `keep_replaced` has asked for
@@ -169,11 +172,21 @@ class Checkpoints:
 
     def _is_snapshot_due(self) -> bool:
         every = self.run.config.keep_every_tokens
-        return every is not None and self.run.tokens_merged // every > self._saved_tokens // every
+        if every is not None and self.run.tokens_merged // every > self._saved_tokens // every:
+            return True
+        return bool(self._steps_reached())
+
+    def _steps_reached(self) -> list[int]:
+        """Return the steps of `keep_at_steps` that the run has reached since its last snapshot."""
+        steps = self.run.config.keep_at_steps or ()
+        return [step for step in steps if self._saved_step < step <= self.run.progress]
 
     def _want_snapshot(self) -> None:
         self._is_snapshot_wanted = True
         self._saved_tokens = self.run.tokens_merged
+        is_same_file = self._snapshot_merges == self.run.merges
+        self._snapshot_steps = self._snapshot_steps * is_same_file + self._steps_reached()
+        self._saved_step = self.run.progress
 
     def _state(self) -> dict[str, Any]:
         """Return the run's state, with the mean loss and the snapshot mark for the history."""
@@ -186,7 +199,7 @@ class Checkpoints:
             self._want_snapshot()
         if self._is_snapshot_wanted or self._snapshot_merges == run.merges:  # the same file again
             self._snapshot_merges = run.merges
-            state["snapshot"] = True
+            state["snapshot"] = self._snapshot_steps or True
         if self._keeps_replaced or self._replaced_merges == run.merges:
             self._replaced_merges = run.merges
             state["replaced"] = True

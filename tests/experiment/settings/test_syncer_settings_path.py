@@ -32,6 +32,7 @@ FIELDS = {
     "checkpoint_keep": 5,
     "checkpoint_history": 2,
     "keep_every_tokens": 10**6,
+    "keep_at_steps": [5, 9],
     "mirror_every_s": 99.0,
     "merge_threads": 3,
     "reserved_cores": 6,
