@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +15,9 @@ if TYPE_CHECKING:  # else imported where it is used: settings are checked before
     import torch
 
 KINDS = ("adamw", "muon")
-SCHEDULES = ("cosine", "wsd", "constant")
+SCHEDULES = ("cosine", "wsd", "constant", "linear")
+SHAPE = ("schedule", "decay_share", "final_ratio")  # A phase that names one begins a new schedule.
+PhasesAt = Callable[[int], Sequence[tuple[int, Mapping[str, Any]]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +30,7 @@ class OptimizerConfig:
         muon_lr: that of Muon.
         schedule: "cosine" falls to `lr * final_ratio` at `total_steps`; "wsd" (warmup, stable,
             decay) stays, and falls there in a line over the last `decay_share` of the steps;
-            "constant" stays.
+            "constant" stays; "linear" falls in a line.
         total_steps: 0 takes the Trainer's own limit.
         weight_decay: on matrices only; norms are left alone.
         final_ratio: the last learning rate, as a share of the peak.
@@ -95,8 +97,56 @@ class OptimizerConfig:
             left = (total_steps - step) / (self.decay_share * total_steps)
             return self.final_ratio + (1 - self.final_ratio) * min(1.0, max(0.0, left))
         progress = (step - self.warmup_steps) / max(1, total_steps - self.warmup_steps)
+        if self.schedule == "linear":
+            return self.final_ratio + (1 - self.final_ratio) * max(0.0, 1 - progress)
         cosine = 0.5 * (1 + math.cos(math.pi * min(1.0, progress)))
         return self.final_ratio + (1 - self.final_ratio) * cosine
+
+
+@dataclass(frozen=True, slots=True)
+class _Curve:
+    """The learning rate in one phase: `level` times a schedule that runs from `origin` on."""
+
+    config: OptimizerConfig
+    origin: int = 0
+    level: float = 1.0
+
+    def factor(self, step: int, run_steps: int) -> float:
+        config = self.config
+        total = config.total_steps or run_steps
+        if not self.origin:
+            return config.factor(step, total)
+        length = max(1, total - self.origin)
+        config = replace(config, decay_share=min(1.0, config.decay_share * max(1, total) / length))
+        return self.level * config.factor(max(0, step - self.origin), length)
+
+    def changed(self, step: int, changes: Mapping[str, Any], run_steps: int) -> _Curve:
+        """Return the curve of a phase that begins at `step`. None stands for a field's default.
+
+        A new shape begins at the rate that the run has, unless the phase has a new `lr` too.
+        """
+        defaults = OptimizerConfig()
+        new = {key: getattr(defaults, key) if to is None else to for key, to in changes.items()}
+        if "lr" in new and self.config.muon_lr == self.config.lr:
+            new.setdefault("muon_lr", new["lr"])
+        if not (step and new.keys() & SHAPE):
+            return replace(self, config=replace(self.config, **new))
+        level = 1.0 if "lr" in new else self.factor(step, run_steps)
+        return _Curve(replace(self.config, **{"warmup_steps": 0} | new), step, level)
+
+
+def _rate_factor(
+    config: OptimizerConfig, run_steps: int, phases_at: PhasesAt, rate: str
+) -> Callable[[int], float]:
+    """Return the function of a `LambdaLR` for the groups whose rate is the field `rate`."""
+
+    def factor(step: int) -> float:
+        curve = _Curve(config)
+        for first_step, changes in phases_at(step):
+            curve = curve.changed(first_step, changes, run_steps)
+        return curve.factor(step, run_steps) * (getattr(curve.config, rate) / getattr(config, rate))
+
+    return factor
 
 
 def optimizer_of(
@@ -106,7 +156,8 @@ def optimizer_of(
     options: Callable[[torch.nn.Parameter, Mapping[str, Any]], dict[str, Any]] | None = None,
 ) -> dict[str, Any]:
     """What `configure_optimizers` returns: the optimizer of the trainable parameters, and its rate
-    for each step.
+    for each step. It follows the module's `phases_at`, which gives for a step the phases that have
+    begun: their first steps, and the fields of `config` that they change.
 
     Args:
         matrices: what Muon trains; None: the hidden matrices of the module.
@@ -121,10 +172,16 @@ def optimizer_of(
     if options is not None:
         groups = optimizer.param_groups
         groups[:] = [part for group in groups for part in _split(group, options)]
-    total_steps = _total_steps(module, config) if config.schedule != "constant" else 0
-    schedule = torch.optim.lr_scheduler.LambdaLR(
-        optimizer, lambda step: config.factor(step, total_steps)
-    )
+    phases_at: PhasesAt | None = getattr(module, "phases_at", None)
+    run_steps = max(0, module.trainer.max_steps) if phases_at else 0
+    if config.schedule != "constant" and not run_steps:
+        run_steps = _total_steps(module, config)
+    rates = [
+        "lr" if config.kind == "adamw" or "betas" in group else "muon_lr"
+        for group in optimizer.param_groups
+    ]
+    factors = [_rate_factor(config, run_steps, phases_at or (lambda _: ()), rate) for rate in rates]
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, factors)
     return {
         "optimizer": optimizer,
         "lr_scheduler": {"scheduler": schedule, "interval": "step"},

@@ -37,7 +37,7 @@ module:
     lr: 5e-4  # The peak learning rate of AdamW.
     muon_lr: ${.lr}  # The peak learning rate of Muon, on the same scale as AdamW's.
     muon_momentum: 0.95  # The momentum of Muon.
-    # The learning-rate schedule: `cosine`, `constant`, or `wsd` (warm-up, stable, decay).
+    # The learning-rate schedule: `cosine`, `linear`, `constant`, or `wsd` (warm-up, stable, decay).
     schedule: cosine
     warmup_steps: 100
     total_steps: 0  # The length of the schedule. 0 means `trainer.max_steps`.

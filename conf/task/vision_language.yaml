@@ -19,7 +19,7 @@ module:
     muon_lr: 2e-2  # The peak learning rate of Muon, on the same scale as AdamW's.
     muon_momentum: 0.95  # The momentum of Muon.
     lr: 2e-3  # The peak learning rate of AdamW.
-    # The learning-rate schedule: `cosine`, `constant`, or `wsd` (warm-up, stable, decay).
+    # The learning-rate schedule: `cosine`, `linear`, `constant`, or `wsd` (warm-up, stable, decay).
     schedule: cosine
     warmup_steps: 30
     total_steps: 0  # The length of the schedule. 0 means `trainer.max_steps`.

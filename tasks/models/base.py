@@ -192,6 +192,10 @@ class PretrainingModule(pl.LightningModule):
         if self._tf32 and self.device.type == "cuda":
             self._matmul_precision = torch.get_float32_matmul_precision()
             torch.set_float32_matmul_precision("high")
+        self.on_data_change()
+
+    def on_data_change(self) -> None:
+        """Count a batch's FLOPs anew, since a phase may have given it another shape."""
         peak = self._peak or peak_flops(self.device, str(self.trainer.precision))
         self._speed = Speedometer(peak, counting=functools.partial(countable_kernel, self.model))
 

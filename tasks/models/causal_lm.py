@@ -123,9 +123,13 @@ class CausalLMModule(PretrainingModule):
             )
         return network if self._lora is None else with_adapters(network, self._lora)
 
+    def check_sequence_length(self, length: int) -> None:
+        """Raise SettingError if the model has too few positions for such sequences."""
+        check_length(self.config, length, "task.data.sequence_length")
+
     def _predict(self, batch: Batch, **options: Any) -> Prediction:
         ids_BL = batch["input_ids"]
-        check_length(self.config, ids_BL.shape[1], "task.data.sequence_length")
+        self.check_sequence_length(ids_BL.shape[1])
         if self._masks and "position_ids" in batch:
             options |= document_inputs(self.model, batch["position_ids"])
         elif self._masks:

@@ -123,7 +123,7 @@ def test_cosine_without_an_end_is_refused():
     [
         ({"breadth": 3}, {}, "gpt has no field breadth; allowed are"),
         ({}, {"lr": 0}, "optimizer.lr is 0"),
-        ({}, {"schedule": "linear"}, "'linear', allowed are"),
+        ({}, {"schedule": "step"}, "'step', allowed are"),
         ({}, {"beta2": 1.0}, "optimizer.beta2 is 1.0"),
         ({}, {"warmup_steps": -1}, "optimizer.warmup_steps is -1"),
         ({}, {"final_ratio": 2}, "optimizer.final_ratio is 2"),

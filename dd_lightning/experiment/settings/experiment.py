@@ -33,6 +33,7 @@ from dd_lightning.experiment.settings.task import (
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.saving.checkpoint_interval import automatic_interval_s
 from dd_lightning.settings.fields import (
+    OF_THE_RUN,
     AtLeast0,
     AtLeast1,
     Derived,
@@ -93,6 +94,9 @@ class Experiment(Struct, frozen=True, kw_only=True):
     study: Annotated[StudyPlan, Keys({"*": May.OPEN})] = StudyPlan()
     network: Annotated[dict[str, Any], ReadAs(WanProfile)]
     chaos: Annotated[dict[str, Any], ReadAs(ChaosSettings)]
+    phases: Annotated[dict[str, Any], OF_THE_RUN, Keys({"*": OF_THE_RUN | May.OPEN})] = {}
+    """What a task changes from a step on, as in `phases.anneal.at_step=800
+    phases.anneal.task.data.train=books`. See docs/phases.md."""
     # These are passed on to constructors that are not ours.
     task: Annotated[dict[str, Any], May.JOIN, KEYS_OF_TASK]
     trainer: Annotated[dict[str, Any], ReadAs(TrainerArguments), May.JOIN, KEYS_OF_TRAINER]

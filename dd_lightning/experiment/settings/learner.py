@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Struct
 
 from dd_lightning.algorithm.checks import refuse
+from dd_lightning.experiment.settings.phases import without_own
 from dd_lightning.experiment.settings.site_settings import DATA_FILES, Share
 from dd_lightning.settings.fields import OF_A_SITE, AtLeast1, Derived, May, Seconds
 from dd_lightning.settings.nested import merged
@@ -48,7 +49,7 @@ def learner_values(values: Mapping[str, Any], learner: str) -> dict[str, Any]:
     """The configuration of one learner: the run's, with its `learner.overrides` merged in."""
     overrides = values["learner"].get("overrides") or {}
     own = {str(key): value for key, value in overrides.items()}.get(learner) or {}
-    return merged(values, own)
+    return without_own(merged(values, own), own)
 
 
 def data_files(values: Mapping[str, Any]) -> list[Any]:

@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.phases import without_own
 from dd_lightning.experiment.settings.site_gpus import GPUS_PER_NODE, Gpus, nodes_of, read_gpus
 from dd_lightning.files import is_url
 from dd_lightning.protocol.config import GpuMemory
@@ -136,7 +137,7 @@ class Site(Struct, frozen=True, kw_only=True):
         The site's data files replace the experiment's; the two mixtures are not merged. A task
         gets a rank for each of the site's `gpus`, unless the site's `learner` says otherwise.
         """
-        result = merged(values, self.overrides)
+        result = without_own(merged(values, self.overrides), self.overrides)
         for key in self.task.get("data", {}).keys() & {*DATA_FILES, "validation"}:
             result["task"]["data"][key] = self.task["data"][key]
         if (gpus := self.own_gpus) and "script" not in result["task"]:

@@ -38,6 +38,7 @@ KEYS_OF_TASK = Keys(
         "data.*.*": OF_THE_TASK,
         **{key.removeprefix("task."): STEERED for key in FILES},
         "data.batch_size": STEERED,
+        "data.sequence_length": STEERED,
         "data.num_workers": STEERED,
         "data.text_field": STEERED,
         "data.encoding": STEERED,

@@ -23,6 +23,7 @@ from dd_lightning.experiment.settings.launcher import LAST, Launcher, check_port
 from dd_lightning.experiment.settings.loggers import CSV, completed
 from dd_lightning.experiment.settings.network import WanProfile
 from dd_lightning.experiment.settings.overrides import check_overrides, check_site
+from dd_lightning.experiment.settings.phases import check_phases
 from dd_lightning.experiment.settings.syncer_settings import with_stored_keys
 from dd_lightning.protocol.config import AUTO, STAY_UNTIL_STOPPED_S, SyncerConfig
 from dd_lightning.protocol.defaults import automatic
@@ -144,6 +145,7 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
         values["chaos"] = with_logged_faults(values["chaos"])
     experiment = read_struct(Experiment, values)
     launcher = experiment.launcher
+    check_phases(values)
     check_overrides(values, experiment.learner.overrides or {})
     for name, site in experiment.sites.items():
         check_site(values, name, site)

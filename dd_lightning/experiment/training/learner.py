@@ -38,6 +38,7 @@ from dd_lightning.experiment.training.checkpoints import CHECKPOINTS, Checkpoint
 from dd_lightning.experiment.training.data_slots import KeepSlot, SlotData, wanted_slot
 from dd_lightning.experiment.training.learner_flags import make_parser
 from dd_lightning.experiment.training.optimizer_settings import OptimizerSettings
+from dd_lightning.experiment.training.phases import Phases
 from dd_lightning.experiment.training.steering import steered_in
 from dd_lightning.experiment.training.task import (
     accelerator_here,
@@ -131,6 +132,7 @@ def train(
     def share(slot: int) -> tuple[int, int]:
         return data_share(of_run, learner, slot, num_slots)
 
+    phases = Phases(values, lambda now: build_data(now, *share(strategy.given_slot)))
     by_slot = SlotData(functools.partial(build_data, values), share, slot or 0)
     slot_callbacks = [by_slot] * takes_slots(values) + [KeepSlot(folder, site)]
     ranks = ranks_of(experiment.learner)
@@ -176,6 +178,7 @@ def train(
         ]
     cautions = TaskCautions(learner_cautions, lambda text: strategy._joined._warn(text))
     first = [*slot_callbacks, OptimizerSettings(values), cautions]
+    first += [phases] if experiment.phases else []
     if experiment.learner.data == "shard" and not takes_slots(values):
         ranks["use_distributed_sampler"] = True  # without it the strategy divides nothing
     trainer = task_trainer(values, module, folder, first, callbacks, strategy=strategy, **ranks)

@@ -12,6 +12,7 @@ import lightning.pytorch as pl
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.settings.phases import OF_SCHEDULE, phases_of
 
 KEY = "module_settings"  # in a checkpoint: a digest of `task.module`
 Options = dict[str, Any]
@@ -25,7 +26,10 @@ class OptimizerSettings(pl.Callback):
     """
 
     def __init__(self, values: Mapping[str, Any]) -> None:
-        text = json.dumps(values["task"]["module"], sort_keys=True, default=str)
+        settings = values["task"]["module"]
+        if phases := [phase for phase in phases_of(values) if phase.changes.keys() & OF_SCHEDULE]:
+            settings = [settings, phases]
+        text = json.dumps(settings, sort_keys=True, default=str)
         self._digest = hashlib.sha256(text.encode()).hexdigest()[:16]
         changed = values["launcher"].get("changed", ())
         self._was_changed = any(key.startswith("task.module") for key in changed)

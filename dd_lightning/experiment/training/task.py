@@ -21,12 +21,20 @@ from hydra.utils import instantiate
 from lightning.pytorch.utilities.exceptions import MisconfigurationException
 from torch.nn.parameter import is_lazy
 
-from dd_lightning.algorithm.checks import refuse
+from dd_lightning.algorithm.checks import check_number, refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.baseline import is_data_parallel
 from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.settings.learner import GROUPS, data_files, data_share, learner_values
-from dd_lightning.experiment.settings.task import at_home
+from dd_lightning.experiment.settings.phases import (
+    OF_DATA,
+    RATES,
+    SEQUENCE_LENGTH,
+    changes_at,
+    phases_of,
+    with_changes,
+)
+from dd_lightning.experiment.settings.task import at_home, is_streamed
 from dd_lightning.experiment.training.early import (
     AFTER_STDIN,
     FROZEN,
@@ -45,6 +53,7 @@ from dd_lightning.experiment.training.validation import (
 from dd_lightning.records.data_account import ACCOUNT
 from dd_lightning.records.lightning_logger import check_targets
 from dd_lightning.settings.masking import mask_output
+from dd_lightning.settings.nested import value_at
 from dd_lightning.settings.reading import read_struct
 from dd_lightning.settings.yaml_files import read_stored
 
@@ -86,15 +95,19 @@ def has_ddp_samples(values: Mapping[str, Any]) -> bool:
     return values["learners"] > 1 and not is_chosen and not takes_slots(values)
 
 
+def is_seeded_before_setup(values: Mapping[str, Any]) -> bool:
+    """Whether Lightning seeds a group's ranks again before `setup`, which may split the data."""
+    is_ddp = is_data_parallel(values) and has_ddp_samples(values)
+    return is_ddp or values.get("learner", {}).get("name") in GROUPS
+
+
 def task_validation(values: Mapping[str, Any], callbacks: Sequence[pl.Callback] = ()) -> Validation:
     """Return the task's validation, with the held-out samples of the run's learners."""
 
     def build() -> tuple[pl.LightningModule, pl.LightningDataModule]:
         pl.seed_everything(values["seed"], workers=True, verbose=False)
         task = build_module(values), build_data(values)
-        is_ddp = is_data_parallel(values) and has_ddp_samples(values)
-        if is_ddp or values.get("learner", {}).get("name") in GROUPS:
-            # Lightning seeds the ranks of a group again before `setup`, which may split the data.
+        if is_seeded_before_setup(values):
             pl.seed_everything(values["seed"], workers=True, verbose=False)
         return task
 
@@ -160,7 +173,57 @@ def check_task(values: Mapping[str, Any], num_data_slots: int) -> pl.LightningDa
     _check_trainer(values["trainer"], module, is_local)
     data = build_data(values, 0, num_data_slots)
     _check_class("data", data, pl.LightningDataModule)
+    _check_phases(values, module, data)
     return data
+
+
+def _check_phases(values: Mapping[str, Any], module: Any, data: Any) -> None:
+    """Raise SettingError for a change that the task refuses, so that no run fails in its middle."""
+    phases = phases_of(values)
+    for phase in (phase for phase in phases if not phase.has_begun):
+        changed = with_changes(values, changes_at(phases, phase.step))
+        try:
+            check_sequence_length(values, phase.changes)
+            if phase.changes.keys() & OF_DATA:
+                _check_later_data(changed, module, data)
+            _check_rates(changed, module, phase.changes)
+        except SettingError as error:
+            raise SettingError(f"phases.{phase.name}: {error}") from error
+
+
+def _check_later_data(values: Mapping[str, Any], module: Any, first: Any) -> None:
+    later = build_data(values)
+    if hasattr(module, "check_sequence_length"):
+        module.check_sequence_length(value_at(values, SEQUENCE_LENGTH))
+    if values["launcher"].get("name", "local") != "local":  # Only the learners see its files.
+        return
+    meanings = []
+    for data in (first, later):
+        data.prepare_data()
+        meaning = data.weights_meaning() if hasattr(data, "weights_meaning") else {}
+        meanings.append((meaning, getattr(data, "classes", ()) if is_streamed(values) else ()))
+    if meanings[0] != meanings[1]:
+        raise SettingError("its data has another tokenizer or other classes than the first data.")
+
+
+def _check_rates(values: Mapping[str, Any], module: Any, changes: Mapping[str, Any]) -> None:
+    rates = {key: value for key, value in changes.items() if key.startswith("task.module.")}
+    if rates and hasattr(module, "optimizer_config"):
+        build_module(values)
+        return
+    for key, value in rates.items():
+        if key not in RATES:
+            raise refuse(key, value, "only the learning rate, in a module with its own optimizer")
+        check_number(key, value, above=0)
+
+
+def check_sequence_length(values: Mapping[str, Any], changes: Mapping[str, Any]) -> None:
+    """Raise SettingError if the length changes for data that is prepared with its sequences."""
+    if SEQUENCE_LENGTH in changes and is_built_in(values) and not is_streamed(values):
+        raise SettingError(
+            f"{SEQUENCE_LENGTH} cannot change in this task, whose model and shards are made for "
+            "one length. Choose task=causal_lm."
+        )
 
 
 def _check_class(part: str, built: Any, wanted: type) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
+from dd_lightning.experiment.settings.phases import Phase
 from dd_lightning.lab.report import style
 from dd_lightning.lab.report.style import draw_empty, engineering, new_figure, time_axis
 from dd_lightning.records.points import site_of
@@ -22,7 +23,11 @@ if TYPE_CHECKING:
 
 
 def write_figures(
-    folder: Path, series: Series, tokens: Tokens, summary: Mapping[str, Any]
+    folder: Path,
+    series: Series,
+    tokens: Tokens,
+    summary: Mapping[str, Any],
+    phases: Sequence[Phase] = (),
 ) -> list[Path]:
     """Write all figures of a run into `folder`; returns their paths."""
     folder.mkdir(parents=True, exist_ok=True)
@@ -40,6 +45,9 @@ def write_figures(
             "contributors": draw_contributors(series, summary["learners"]),
             "tokens_lost": draw_tokens(tokens, summary),
         }
+        for name in figures.keys() & {"metric", "loss_tokens", "loss_sets", "loss_time"}:
+            axis = "seconds" if name == "loss_time" else "tokens"
+            mark_phases(figures[name].axes[0], axis, series, phases)
         if series.is_data_parallel:  # has no contributions
             del figures["contributors"], figures["agreement"]
         return [style.save_figure(one, folder / f"{name}.png") for name, one in figures.items()]
@@ -87,6 +95,24 @@ def _mark_steps(axes: Axes, series: Series) -> None:
         upper = axes.secondary_xaxis("top")
         upper.set_xticks(np.interp(marks, steps, tokens), [f"{mark:,.0f}" for mark in marks])
         upper.set_xlabel("steps")
+
+
+def mark_phases(axes: Axes, axis: str, series: Series, phases: Sequence[Phase]) -> None:
+    """Draw a named line where each phase begins, on a chart against steps, tokens or seconds."""
+    import numpy as np
+
+    steps = series.evaluated_steps
+    places = sorted(
+        (step, {"steps": step, "tokens": row.tokens, "seconds": row.at_s}[axis])
+        for row in series.evaluated
+        if row.tokens is not None and (step := steps.get(row.at_s)) is not None
+    )
+    for phase in phases:
+        if places and places[0][0] < phase.step < places[-1][0]:
+            x = np.interp(phase.step, *zip(*places, strict=True))
+            axes.axvline(x, color=style.GREY, linestyle="--", zorder=1)
+            beside = {"xytext": (4, -4), "textcoords": "offset points", "va": "top"}
+            axes.annotate(phase.name, (x, 1), xycoords=("data", "axes fraction"), **beside)
 
 
 def draw_set_losses(series: Series) -> Figure:

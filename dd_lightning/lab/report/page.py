@@ -20,6 +20,7 @@ import jinja2
 
 from dd_lightning.checksums import DamagedFile
 from dd_lightning.experiment.run_files import FIGURE_TITLES
+from dd_lightning.experiment.settings.phases import phases_of
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.report.figures import write_figures
 from dd_lightning.lab.report.style import for_page
@@ -47,6 +48,7 @@ from dd_lightning.records.summary import (
 )
 from dd_lightning.records.tape import FIGURES, PAGE, SUMMARY, TAPE
 from dd_lightning.stored.event_log import further_elements
+from dd_lightning.syncer.opening import open_run
 
 log = logging.getLogger(__name__)
 
@@ -62,7 +64,8 @@ def report_run(run_dir: str | os.PathLike[str]) -> Path:
     record = read_results(folder)
     reader, series = record.reader, record.series
     summary = json.loads(write_summary(folder, _summary(folder, record)).read_text())
-    figures = write_figures(folder / FIGURES, series, reader.tokens, summary)
+    phases = phases_of(open_run(folder).settings)
+    figures = write_figures(folder / FIGURES, series, reader.tokens, summary, phases)
     further = further_elements(folder, lambda other: read_results(other).series.elements)
     series.elements = [*series.elements, *further]  # the page compares the bytes with the model
     write_atomically(folder / PAGE, render_run(summary, series, figures, folder))

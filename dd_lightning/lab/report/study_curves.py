@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from dd_lightning.experiment.settings.phases import phases_of
+from dd_lightning.lab.report.figures import mark_phases
 from dd_lightning.lab.report.measures import StudyRun
 from dd_lightning.lab.report.study import Group, Study
 from dd_lightning.lab.report.study_looks import DASHES, Looks, legend_above
@@ -153,6 +155,16 @@ def _draw_charts(
     return figure
 
 
+def _mark_shared_phases(axes: Axes, axis: str, runs: Sequence[StudyRun]) -> None:
+    """Mark the phases that all of a chart's runs begin at the same step."""
+    if not runs:
+        return
+    first, *others = (phases_of(run.config) for run in runs)
+    steps = [{phase.step for phase in phases} for phases in others]
+    shared = [phase for phase in first if all(phase.step in own for own in steps)]
+    mark_phases(axes, axis, runs[0].series, shared)
+
+
 def _draw_chart(axes: Axes, looks: Looks, chart: Chart, dashed: Sequence[str]) -> None:
     axis = chart.axis
     ends = []
@@ -166,6 +178,8 @@ def _draw_chart(axes: Axes, looks: Looks, chart: Chart, dashed: Sequence[str]) -
         )
         axes.fill_between(x, mean - std, mean + std, color=look["color"], alpha=0.18, linewidth=0)
         ends.append(x[-1])
+    if axis in ("steps", "tokens"):  # The runs pass the same phase at other times and bytes.
+        _mark_shared_phases(axes, axis, [run for group in chart.groups for run in group.runs[:1]])
     is_simulated = axis == "seconds" and looks.study.is_simulated
     axes.set_xlabel(f"simulated {AXES[axis]}" if is_simulated else AXES[axis])
     low, high = axes.dataLim.intervaly

@@ -67,6 +67,7 @@ from dd_lightning.launch.last_lines import last_line, next_lines, result_lines
 from dd_lightning.launch.local import run_locally
 from dd_lightning.launch.resuming.own_code import MOST_MODULES, own_code, partly_read
 from dd_lightning.launch.resuming.resume import resume_run
+from dd_lightning.launch.resuming.resumed_phases import for_new_run
 from dd_lightning.launch.resuming.takeover import provide_key
 from dd_lightning.launch.sweep.folders import own_folder
 from dd_lightning.launch.sweep.jobs import as_job, empty_folder, job_mirror, store_plan
@@ -308,7 +309,7 @@ def _stored(folder: Path, values: dict[str, Any]) -> dict[str, Any]:
 def _new_settings(folder: Path, values: dict[str, Any]) -> Settings:
     """Check the settings of a new run, and claim its folder."""
     choices = HydraConfig.get().runtime.choices
-    values = name_aim_experiment(values, choices.get("experiment"))
+    values = name_aim_experiment(for_new_run(values), choices.get("experiment"))
     settings = check_settings(with_choices(values, choices, own_code(values)))
     check_study(settings.values)
     if (folder / TAPE).exists():

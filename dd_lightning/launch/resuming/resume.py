@@ -34,6 +34,7 @@ from dd_lightning.launch.resuming.resumed_changes import (
     record,
     with_kept_ranks,
 )
+from dd_lightning.launch.resuming.resumed_phases import with_phase
 from dd_lightning.launch.resuming.takeover import follow_mirror
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output
@@ -59,8 +60,10 @@ def resume_run(folder: Path, given: Mapping[str, Any], overrides: Sequence[str])
     _catch_up(folder, given["launcher"], changes)
     run = open_run(folder)
     mask_output(run.settings)
+    given_changes = changes
     if run.is_launched and run.settings:
-        changes = with_kept_ranks(folder, run.settings, completed(run.settings, changes))
+        changes = with_phase(folder, run.settings, completed(run.settings, changes))
+        changes = with_kept_ranks(folder, run.settings, changes)
     values = read_run(folder, given["launcher"]["resume"], changes)
     mask_output(values)
     refuse_unknown(overrides, given, values)
@@ -70,7 +73,7 @@ def resume_run(folder: Path, given: Mapping[str, Any], overrides: Sequence[str])
     settings = check_settings(values)
     check_study(settings.values)
     make_folders(folder, settings.experiment.syncers)
-    changed = differences(run.settings, settings, changes)
+    changed = differences(run.settings, settings, given_changes | changes)
     check_changed_task(settings, changed)
     RunLock(folder / "syncer", claim=False).release()  # a live run keeps its settings
     store_changes(settings, folder, changes)

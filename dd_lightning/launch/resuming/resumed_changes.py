@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.algorithm.checks import refuse
+from dd_lightning.experiment.settings.phases import PHASES
 from dd_lightning.experiment.settings.site_settings import RANKS, SITES, sites_of
 from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
 from dd_lightning.experiment.settings.task import OPTIMIZER
@@ -93,7 +94,7 @@ def differences(
     return {
         key: [old, new]
         for key, (old, new) in pairs.items()
-        if old != new and is_below(key, RECORDED)
+        if old != new and (is_below(key, RECORDED) or key.startswith(f"{PHASES}."))
     }
 
 
@@ -102,11 +103,16 @@ def check_changed_task(settings: Settings, changed: Mapping[str, Any]) -> None:
     values = settings.values
     sites = settings.experiment.sites
     split_keys = (of_site(key, sites) for key in changed)
-    keys = [(site, key) for site, key in split_keys if is_steerable(key)]
+    keys = [(site, key) for site, key in split_keys if is_steerable(key) or is_below(key, [PHASES])]
     if not keys:
         return
-    from dd_lightning.experiment.training.task import build_module, check_task  # imports Lightning
+    from dd_lightning.experiment.training.task import (  # imports Lightning
+        build_module,
+        check_sequence_length,
+        check_task,
+    )
 
+    check_sequence_length(values, {key: None for _, key in keys})
     check_task(values, settings.experiment.num_data_slots).prepare_data()
     for site in {site for site, key in keys if site and key.startswith("task.module")}:
         build_module(sites[site].applied_to(values))

@@ -15,6 +15,7 @@ from typing import Any
 from dd_lightning.checksums import write_json
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.permissions import permissions_of
+from dd_lightning.experiment.settings.phases import PHASES
 from dd_lightning.experiment.settings.site_settings import OVERRIDABLE, read_site, sites_of
 from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
 from dd_lightning.experiment.settings.task import FILES
@@ -26,6 +27,7 @@ from dd_lightning.settings.nested import is_below, set_value, value_at
 from dd_lightning.transport.keys import make_private_folder
 
 ARGUMENTS = "task.arguments"
+OF_LEARNERS = (*OVERRIDABLE, PHASES)  # the groups with which a learner is started
 SHARE = "learner.share"
 IN_A_FILE = {"setup": "launcher.setup", "slurm": "launcher.learner", "ray": "launcher.learner"}
 NUMBER = re.compile(r"(^|=)[-+]?\.?\d[\d_]*\.?\d*(e[-+]?\d+)?\Z", re.IGNORECASE)
@@ -50,7 +52,7 @@ def write_changes(run: Path, values: Mapping[str, Any]) -> None:
                 keys += [SHARE, "task.data.validation"] if site == name else [SHARE]
             if site == name and group in IN_A_FILE:
                 keys.append(IN_A_FILE[group])
-            elif site in ("", name) and (group in OVERRIDABLE or _is_of_run(key)):
+            elif site in ("", name) and (group in OF_LEARNERS or _is_of_run(key)):
                 keys.append(key)
         settings = settings_of_site(values, name)
         changes = {key: value_at(settings, key) for key in keys}
@@ -79,7 +81,7 @@ def current_settings(file: SiteFile, changes: Mapping[str, Any]) -> dict[str, An
 
 def _is_of_run(key: str) -> bool:
     """Return whether all sites read this setting alike. It needs no restart of their learners."""
-    return May.SEND in permissions_of(key) and not is_below(key, OVERRIDABLE)
+    return May.SEND in permissions_of(key) and not is_below(key, OF_LEARNERS)
 
 
 def _is_harmless(key: str, old: Any, new: Any) -> bool:
@@ -105,4 +107,4 @@ def _names_code(value: Any) -> bool:
 
 def trains_alike(first: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
     """Return whether a learner with the one configuration needs no restart for the other."""
-    return all(first[group] == other[group] for group in OVERRIDABLE)
+    return all(first.get(group, {}) == other.get(group, {}) for group in OF_LEARNERS)

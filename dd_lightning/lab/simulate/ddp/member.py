@@ -14,6 +14,7 @@ from lightning.pytorch.utilities.exceptions import MisconfigurationException
 from torch import Tensor
 
 from dd_lightning.experiment.settings.tree import Settings
+from dd_lightning.experiment.training.phases import Phases
 from dd_lightning.experiment.training.task import (
     build_data,
     build_module,
@@ -98,19 +99,26 @@ class MemberProcess(pl.Callback):
         self.module = build_module(values)
         self._count_tokens = TokenCounter(self.module, None)
         slots = self._settings.syncer.num_data_slots
-        data = build_data(values, self._rank, slots)
+
+        def data_of(phase_values: Mapping[str, Any]) -> pl.LightningDataModule:
+            data = build_data(phase_values, self._rank, slots)
+            if self._has_own_data:
+                run_hooks_alone(data, strategy.alone)
+            return data
+
         is_divided = experiment.learner.data == "shard" and not takes_slots(values)
         shard = DataSlot(self._rank, slots, experiment.seed) if is_divided else None
         strategy = MemberStrategy(group, self._job.present, self._has_own_data, shard)
+        phases = Phases(values, data_of)
+        data = data_of(values)
         options: dict[str, Any] = {"strategy": strategy, "devices": 1, "num_nodes": group.size()}
         if self._has_own_data:
-            run_hooks_alone(data, strategy.alone)
             options["use_distributed_sampler"] = False
         if self._snapshot is not None:
             strategy.checkpoint_io = _FromMemory(self._snapshot)
         first = [AverageGradients(strategy), TaskCautions(shared_cautions, self._job.warn)]
         trained = _TrainedWeights()
-        first.append(trained)
+        first += [trained, phases] if experiment.phases else [trained]
         trainer = task_trainer(values, self.module, self._folder, first, [self], **options)
         self._allow_indivisible_loaders(trainer._data_connector)
         self._strategy = strategy
