@@ -95,7 +95,7 @@ STACKS ?= build/stacks
 test-stacks:
 	$(MAKE) environment VENV=$(STACKS)
 	$(STACKS)/bin/python -m pip install --quiet --no-compile --editable '.[test,datasets]' \
-		'torch>=2.16' 'torchtitan==0.4.*' torchao bitsandbytes deepspeed
+		'torch>=2.16' 'torchtitan==0.4.*' torchao bitsandbytes deepspeed 'lm-eval[hf]'
 	OMP_NUM_THREADS=1 $(STACKS)/bin/python -m pytest -rs tests/stacks
 
 constraints:

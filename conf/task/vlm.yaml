@@ -55,6 +55,7 @@ data:
   text: null  # Plain text to mix in, named as the training data of `task=causal_lm`.
   text_batch_size: 0  # The number of plain-text sequences in a batch of one rank.
   text_length: 128  # The number of tokens in such a sequence.
+  text_validation: null  # Plain text whose loss shows whether the language model forgets.
   # Image paths in a table or JSON file are relative to this folder. `null` looks near that file.
   image_folder: null
   batch_size: 16  # The number of samples in a batch of one rank.

@@ -18,6 +18,7 @@ MOST_LOGGED = 256  # names in one merge; each of them is written to the event lo
 class MergeContext:
     """Is given to a merge rule whose `__call__` has a parameter named `context`.
 
+    An outer optimizer's `step` gets it in the same way, for a whole fragment and with no `name`.
     Each tuple has an entry for each gradient, in the order of the gradients.
 
     Attributes:

@@ -5,6 +5,7 @@ The terminal, the report and Aim all ask here which metric to show.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -88,10 +89,18 @@ def metric_text(name: str, value: float) -> str:
 
 
 def metric_line(evaluations: Sequence[Mapping[str, Any]]) -> str:
-    """Return the task's own metric and its curve, as `accuracy 65.2% ▁▄▇█ (at first 7.8%)`.
+    """Return the task's own metric with its curve, and the last loss on each validation set.
 
-    The result is empty if these rows of the evaluator have no such metric.
+    An example is `accuracy 65.2% ▁▄▇█ (at first 7.8%) | loss on web 2.610, code 4.020`. The result
+    is empty if these rows of the evaluator have neither.
     """
+    last = evaluations[-1] if evaluations else {}
+    losses = losses_by_set(last.get("loss") or math.nan, last.get("metrics") or {})
+    sets = ", ".join(f"{name} {loss_text(loss)}" for name, loss in losses.items())
+    return " | ".join(filter(None, [_own_metric_line(evaluations), sets and f"loss on {sets}"]))
+
+
+def _own_metric_line(evaluations: Sequence[Mapping[str, Any]]) -> str:
     name = own_metric(evaluations[-1].get("metrics") or ()) if evaluations else None
     # The first weights' evaluation comes first, although it may have been made late.
     rows = sorted(evaluations, key=lambda evaluation: not evaluation.get("initial"))

@@ -30,6 +30,7 @@ from dd_lightning.algorithm.merge import (
     merge_fragment,
     spectral_vectors,
 )
+from dd_lightning.algorithm.merge_context import asks_for_context
 from dd_lightning.algorithm.outer import (
     auto_momentum,
     build_outer_optimizer,
@@ -253,7 +254,7 @@ class Merger:
                 momentum = auto_momentum(weights, job.version[1], whitened)
                 optimizer.param_groups[0]["momentum"] = momentum
         outer_step = measure_step(optimizer, parameters, gradients)
-        steps = self._step(optimizer, parameters, gradients)
+        steps = self._step(optimizer, parameters, gradients, context)
         if weighty:
             self.theta.put_buffers(_merged_buffers(weighty, theta, values))
         published = before
@@ -371,6 +372,7 @@ class Merger:
         optimizer: Optimizer,
         parameters: Mapping[str, nn.Parameter],
         gradients: Mapping[str, Source],
+        context: MergeContext,
     ) -> Steps:
         """The outer step; returns what of it is left to the pass that makes the new version."""
         if self._steps_in_pieces:
@@ -381,7 +383,9 @@ class Merger:
             }
         for name, gradient in gradients.items():
             parameters[name].grad = computed(gradient, self._threads, torch.float32)
-        optimizer.step()
+        own = getattr(optimizer, "optimizer", optimizer)  # Lightning wraps it.
+        asked: dict[str, Any] = {"context": context} if asks_for_context(own.step) else {}
+        optimizer.step(**asked)
         for name in gradients:
             parameters[name].grad = None
         return {}

@@ -486,7 +486,8 @@ def _changed_config(
 
 def _with_own_tokenizer(text: Mapping[str, Any]) -> dict[str, Any]:
     """Return a `text_cfg` with the tokenizer and the padding of the model that it names."""
-    own = TextTower(text["hf_model_name"], text.get("context_length", CONTEXT_LENGTH)).config
+    length = text.get("context_length", CONTEXT_LENGTH)
+    own: dict[str, Any] = TextTower(text["hf_model_name"], length).config
     own["hf_model_config"] |= text.get("hf_model_config") or {}
     others = {name: value for name, value in text.items() if name not in TOKENIZER_FIELDS}
     return others | {name: own[name] for name in OF_TOKENIZER}

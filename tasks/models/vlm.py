@@ -252,11 +252,14 @@ class VLMModule(PretrainingModule):
         labels_BL = nn.functional.pad(labels_BL, padding, value=IGNORED)
         return ids_BL, labels_BL, image[None].to(ids_BL.device)
 
+    def _predict_text(self, ids_BL: Tensor) -> Prediction:
+        check_length(self.config, ids_BL.shape[1], "the length of the plain text's sequences")
+        return self._head_loss(self.model, ids_BL, input_ids=ids_BL)
+
     def loss(self, batch: Batch) -> Tensor:
         total, count, *_ = self._predict(batch)
         if (text := batch.get("text_ids")) is not None:
-            check_length(self.config, text.shape[1], "the length of the plain text's sequences")
-            on_text = self._head_loss(self.model, text, input_ids=text)
+            on_text = self._predict_text(text)
             total = total + on_text.total
             count = count + on_text.tokens
         return total / count.clamp(min=1)
@@ -266,6 +269,9 @@ class VLMModule(PretrainingModule):
         self._earlier_images = []
 
     def measure(self, batch: Batch) -> Sums:
+        if "input_ids" not in batch:
+            on_text = self._predict_text(batch["text_ids"])
+            return {"validation_loss_text": (on_text.total, on_text.tokens)}
         sums = self._scores(batch)
         swapped = self._scores(self._with_other_images(batch))
         if "labels" in batch:

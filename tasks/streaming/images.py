@@ -134,6 +134,7 @@ class CaptionStreamDataModule(_ImageDataModule):
         classes: the classes of the `zero_shot` images; see `class_names`.
         text: plain text data, in the same forms as `train`. Each training batch then also has
             `text_ids`, `[text_batch_size, text_length]`, packed by the module's `tokenizer`.
+        text_validation: plain text to validate on. It is a further loader, of only `text_ids`.
         **common: the arguments of `StreamDataModule`.
     """
 
@@ -152,11 +153,13 @@ class CaptionStreamDataModule(_ImageDataModule):
         num_data_slots: int = 1,
         image_folder: str | None = None,
         classes: Any = None,
+        text_validation: Any = None,
         **common: Any,
     ) -> None:
         super().__init__(train, data_slot=data_slot, num_data_slots=num_data_slots, **common)
         check_settings(zero_shot=zero_shot, text=text, text_batch_size=text_batch_size)
         self.zero_shot = None if self.validation is False else zero_shot
+        self.text_validation = None if self.validation is False else text_validation
         self.text = None if train is False else text
         self._classes = classes
         self.text_batch_size = whole_number("text_batch_size", text_batch_size)
@@ -167,6 +170,7 @@ class CaptionStreamDataModule(_ImageDataModule):
         self._text_formats = TextFormats(text_field, encoding=self.encoding)
         self._text_sources: list[Source] = []
         self._zero_shot_sources: list[Source] = []
+        self._held_text_sources: list[Source] = []
 
     @cached_property
     def classes(self) -> tuple[str, ...]:
@@ -186,6 +190,10 @@ class CaptionStreamDataModule(_ImageDataModule):
             )
             for source in self._text_sources:
                 self.probe(source, self._text_formats)
+        if self.text_validation:
+            self._held_text_sources = find_validation(
+                self.text_validation, "text_validation", self._text_formats, self.listed, self.order
+            )
         if self.zero_shot:
             classes = ImageFormats(self.classes)
             self._zero_shot_sources = find_validation(
@@ -199,6 +207,8 @@ class CaptionStreamDataModule(_ImageDataModule):
 
     def val_dataloader(self) -> DataLoader[Any] | list[DataLoader[Any]]:
         loaders = self._validation_loaders(self._captioned(train=False))
+        if self.text_validation:
+            loaders.append(DataLoader(self._held_text, self.batch_size))  # type: ignore[arg-type]
         if self.zero_shot:
             collate = self._collate(train=False, class_names=self.classes)
             loaders.append(self._loader(self._zero_shot_set, collate))
@@ -217,6 +227,15 @@ class CaptionStreamDataModule(_ImageDataModule):
     def _text(self) -> list[Ingredient]:
         make = partial(text_ingredient, self, self._text_sources, self._text_formats)
         return [make(self.text_length, self.text_batch_size, encoder_of(self))] if self.text else []
+
+    @cached_property
+    def _held_text(self) -> list[dict[str, Any]]:
+        shape = (self.text_length, self.batch_size)
+        text = text_ingredient(
+            self, self._held_text_sources, self._text_formats, *shape, encoder_of(self)
+        )
+        sequences = self.validation_set(text, "text_validation")
+        return [{"text_ids": ids} for ids in sequences if ids.shape == (self.text_length,)]
 
     @cached_property
     def _zero_shot_set(self) -> list[Sample]:

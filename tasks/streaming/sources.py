@@ -211,7 +211,7 @@ def _listed(
     A setting for validation gives only validation files.
     """
     setting = f"task.data.{key}"
-    validates = key in ("validation", "zero_shot")
+    validates = key in ("validation", "zero_shot", "text_validation")
     choose = formats.select if order == MIXED else formats.select_by_suffix
     selection = (component.subsets, component.split, component.revision)
     if any(selection) or all(map(is_hub_name, component.paths)):

@@ -21,7 +21,7 @@ from dd_lightning.experiment.settings.command_line import with_open_keys
 from dd_lightning.experiment.settings.site_settings import with_sites
 from dd_lightning.experiment.settings.tree import check_settings
 from dd_lightning.syncer.settings import parse
-from tests.pages import PAGES, README, ROOT, commands, fenced
+from tests.pages import DOCS, PAGES, README, ROOT, commands, fenced
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual, pytest.mark.timeout(300)]
 # commands by how they begin, and who runs them or why nobody does
@@ -37,6 +37,7 @@ ELSEWHERE = {
     "dd-lightning launch --config-dir conf experiment=benchmark": "a row by test_benchmark",
     "dd-lightning dashboard": "run by test_dashboard",
     "dd-lightning launch -m experiment=smoke": "smaller ones by test_sweeps",
+    "dd-lightning launch -m task=causal_lm": "a smaller one by test_harness",
     "dd-lightning launch experiment=": MINUTES,
     "dd-lightning launch --config-dir conf task=sine": "run as printed by test_docs",
     "dd-lightning launch experiment=demo launcher=slurm": "wants a cluster: test_slurm",
@@ -191,12 +192,14 @@ LAUNCHES = [
 def test_every_launch_composes_and_is_accepted(arguments, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "sites.yaml").write_text(fenced(README, "yaml")[0])
+    (tmp_path / "spot.csv").write_text(fenced(DOCS / "experiments.md", "csv")[0])
     overrides = [one for one in arguments if one != "-m" and not one.startswith("hydra")]
     lowest = [re.sub(r"=interval\(([^,]+),.*\)$", r"=\1", one) for one in overrides]
     choices = [one.partition("=") for one in lowest]
     assert overrides
     sweeps = "-m" in arguments
-    for values in product(*(value.split(",") if sweeps else [value] for _, _, value in choices)):
+    between = re.compile(r",(?![^{\[]*[}\]])")  # a comma that is in no mapping or list
+    for values in product(*(between.split(one) if sweeps else [one] for _, _, one in choices)):
         job = [f"{key}={value}" for (key, _, _), value in zip(choices, values, strict=True)]
         with initialize_config_module("dd_lightning.conf", version_base="1.3"):
             config = compose("config", with_open_keys(job))

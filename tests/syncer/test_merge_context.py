@@ -12,6 +12,7 @@ from dd_lightning.algorithm.merge_context import asks_for_context
 from dd_lightning.algorithm.sums import computed
 from dd_lightning.errors import SettingError
 from tests.pages import DOCS, fenced
+from tests.support.constant_task import simulate
 from tests.syncer_jobs import config_of, contribution, job, module_of
 
 pytestmark = pytest.mark.unit
@@ -54,6 +55,22 @@ def test_the_context_describes_the_contributions_that_are_merged():
         assert context.staleness == (0, 2)
     mean = sum(values[name].numel() for name in names) / len(names)
     assert result.logged == (("elements", mean),)
+
+
+class Watching(torch.optim.SGD):
+    def step(self, closure=None, *, context):
+        SEEN.append(context)
+        return super().step(closure)
+
+
+@pytest.mark.integration
+@pytest.mark.virtual
+def test_an_outer_optimizer_can_ask_for_the_context(tmp_path):
+    SEEN.clear()
+    outer = (f"+algorithm.outer._target_={__name__}.Watching", "algorithm.outer.lr=1")
+    simulate(tmp_path, "trainer.max_steps=30", "algorithm.outer.momentum=0", *outer)
+    assert any(context.learners == ("0", "1") for context in SEEN)
+    assert all(min(context.tokens) > 0 and max(context.staleness) == 0 for context in SEEN)
 
 
 def test_the_manuals_rule_halves_the_weight_of_a_stale_contribution():

@@ -137,7 +137,9 @@ class View:
     def _read_evaluations(self, status: dict[str, Any]) -> None:
         if not (rows := self._evaluations.read()):
             return
-        self._metrics += [{key: row.get(key) for key in ("metrics", "initial")} for row in rows]
+        self._metrics += [
+            {key: row.get(key) for key in ("loss", "metrics", "initial")} for row in rows
+        ]
         steps = {saved["file"]: saved["step"] for saved in status.get("checkpoints", ())}
         self._validated = {
             "validation_loss": rows[-1]["loss"],

@@ -65,6 +65,11 @@ class Evaluate(Struct, frozen=True, kw_only=True):
     points: Annotated[int, Meta(ge=0, le=1000)] | None = None
     """A simulation makes this many further evaluations, spread evenly over its steps. `null` means
     10 in a sweep or for a model of up to 10 million parameters, and otherwise 0."""
+    harness: list[str] | None = None
+    """Each evaluation also runs these tasks of lm-evaluation-harness, such as `[hellaswag, piqa]`.
+    Give a task of your own as its YAML file."""
+    harness_samples: AtLeast1 | None = None
+    """Each of those tasks is scored on at most this many samples. `null` takes all."""
 
 
 class Experiment(Struct, frozen=True, kw_only=True):
@@ -81,6 +86,9 @@ class Experiment(Struct, frozen=True, kw_only=True):
     """The number of syncers. They divide the model, and so the memory and the traffic."""
     seed: AtLeast0 = 1
     """The seed of a task's initial weights, the order of the data, and all other random choices."""
+    tokens_per_parameter: Positive | None = None
+    """This sets `budget.tokens` to so many for each trained parameter, and `trainer.max_steps` to
+    the steps that they take if the task has a `sequence_length`."""
     objective: Annotated[str | list[str], Role.OPERATES] = LOSS
     """The measure, or list of measures, that a run returns to a sweeper such as Optuna."""
     syncer: Annotated[SyncerConfig, May.OPEN, Keys({"*": May.RESUME | May.OPEN})]

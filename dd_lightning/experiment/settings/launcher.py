@@ -103,6 +103,8 @@ class Launcher(Struct, frozen=True, kw_only=True):
     """The `learner.name` and `learner.devices` that the user has chosen for all sites."""
     changed: Annotated[tuple[str, ...], Derived()] = ()
     """The settings that resumes have changed."""
+    commit: Annotated[str | None, Derived(), Role.OPERATES] = None
+    """The Git commit of the folder in which the run was launched, and whether it had edits."""
 
     @property
     def is_local(self) -> bool:

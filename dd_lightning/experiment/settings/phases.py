@@ -102,12 +102,22 @@ def _step_of(tokens: int, values: Mapping[str, Any], earlier: list[Phase]) -> in
     """Return the step at which the run has so many tokens: by its budget, or else as planned."""
     if follows_tokens(values):
         return math.ceil(tokens * values["trainer"]["max_steps"] / values["budget"]["tokens"])
-    are_unequal = value_at(values, "launcher.sites") or value_at(values, "learner.overrides")
-    if are_unequal or not value_at(values, SEQUENCE_LENGTH):
+    if not has_planned_tokens(values):
         raise SettingError(
             f"a phase begins at {tokens} tokens, but a step's tokens are not known in advance. "
             "Give its at_step instead, or budget.tokens under algorithm.clock=run."
         )
+    return planned_steps(tokens, values, earlier)
+
+
+def has_planned_tokens(values: Mapping[str, Any]) -> bool:
+    """Whether the settings say how many tokens a step has."""
+    are_unequal = value_at(values, "launcher.sites") or value_at(values, "learner.overrides")
+    return bool(value_at(values, SEQUENCE_LENGTH)) and not are_unequal
+
+
+def planned_steps(tokens: int, values: Mapping[str, Any], earlier: list[Phase]) -> int:
+    """Return the steps in which the planned learners read so many tokens, in these phases."""
     step = 0
     ranks = values["learners"] * values["learner"]["devices"]
     for end in (*(phase.step for phase in earlier), math.inf):

@@ -1,4 +1,4 @@
-"""Counts the steps of a task whose length is given in epochs.
+"""Counts the steps of a task whose length is given in epochs, or in tokens for each parameter.
 
 The syncer's settings, the run's clock, faults and curves all need that number before the start.
 """
@@ -16,7 +16,13 @@ from torch.utils.data import DataLoader
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.experiment.settings.experiment import Experiment
-from dd_lightning.experiment.training.task import build_module, check_task, takes_slots
+from dd_lightning.experiment.settings.phases import has_planned_tokens, phases_of, planned_steps
+from dd_lightning.experiment.training.task import (
+    build_module,
+    check_task,
+    count_parameters,
+    takes_slots,
+)
 from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.tar_shards import is_pipeline
 from dd_lightning.own_trainer import own_trainer
@@ -56,6 +62,26 @@ def steps_of_epochs(values: Mapping[str, Any]) -> int:
         if 0 < counted.steps < math.inf:
             return int(counted.steps)
     raise _uncountable("the training data has no length")
+
+
+def length_by_size(values: Mapping[str, Any]) -> tuple[int, int]:
+    """Return the `budget.tokens` and `trainer.max_steps` that `tokens_per_parameter` stands for.
+
+    A budget that is given too wins, so the `config.yaml` of an extended run repeats that run.
+    """
+    experiment = read_struct(Experiment, values)
+    ratio = experiment.tokens_per_parameter or 0
+    steps = values["trainer"]["max_steps"]
+    if experiment.syncer.budget_tokens is not None:
+        return experiment.syncer.budget_tokens, steps
+    parameters = 0 if experiment.is_script else count_parameters(values)[0]
+    if not parameters:
+        allowed = "null, since the parameters can be counted only once they train"
+        raise refuse("tokens_per_parameter", ratio, allowed, "Give budget.tokens.")
+    tokens = math.ceil(ratio * parameters)
+    if has_planned_tokens(values):
+        steps = planned_steps(tokens, values, phases_of(values))
+    return tokens, steps
 
 
 def _uncountable(reason: str) -> Exception:

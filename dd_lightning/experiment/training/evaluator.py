@@ -28,6 +28,7 @@ from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.commands.export_state import NOT_STORED, UNKNOWN, TrainedState
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.experiment import Evaluate
+from dd_lightning.experiment.training.harness import Harness
 from dd_lightning.experiment.training.task import task_validation
 from dd_lightning.experiment.training.task_trainer import is_built_in
 from dd_lightning.experiment.training.validation import VALIDATION_LOSS, loss_name
@@ -136,7 +137,8 @@ class Evaluator:
         self._task = values["task"]
         self._examples = Examples(folder)
         self._count = 0
-        self._validation = task_validation(values, [self._examples])
+        self._harness = Harness(values)
+        self._validation = task_validation(values, [self._examples, self._harness])
 
     def count_weights(self) -> int:
         """Return the number of the model's weights, as far as it has made its layers."""
@@ -190,7 +192,7 @@ class Evaluator:
         self._count += 1
         is_early = self._count < EXAMPLES_EVERY
         self._examples.is_due = final or is_early or self._count % EXAMPLES_EVERY == 0
-        metrics = self._validation.metrics(load)
+        metrics = self._validation.metrics(load) | self._harness.scores
         if unknown and math.isnan(metrics[loss_name(metrics, self._task)]):
             raise SettingError(
                 f"the validation loss cannot be computed without {unknown[0]}. Leave them out of "

@@ -177,7 +177,7 @@ def train(
             *callbacks_of_run(values, learner, folder),
         ]
     cautions = TaskCautions(learner_cautions, lambda text: strategy._joined._warn(text))
-    first = [*slot_callbacks, OptimizerSettings(values), cautions]
+    first: list[Callback] = [*slot_callbacks, OptimizerSettings(values), cautions]
     first += [phases] if experiment.phases else []
     if experiment.learner.data == "shard" and not takes_slots(values):
         ranks["use_distributed_sampler"] = True  # without it the strategy divides nothing

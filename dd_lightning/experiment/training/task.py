@@ -41,6 +41,7 @@ from dd_lightning.experiment.training.early import (
     PARAMETERS,
     tell_launcher,
 )
+from dd_lightning.experiment.training.harness import Harness
 from dd_lightning.experiment.training.task_trainer import (
     accelerator_here,
     is_built_in,
@@ -163,6 +164,7 @@ def check_task(values: Mapping[str, Any], num_data_slots: int) -> pl.LightningDa
     check_targets(values.get("logger") or {})
     module = build_module(values)
     _check_class("module", module, pl.LightningModule)
+    Harness(values).check(module)
     for learner in map(str, values["learner"]["overrides"] or {}):
         own = learner_values(values, learner)
         if own["task"]["module"] != values["task"]["module"]:

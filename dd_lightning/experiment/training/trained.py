@@ -14,6 +14,7 @@ from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.commands.export_sources import read_weights
 from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.errors import SettingError
+from dd_lightning.experiment.training.harness import Harness
 from dd_lightning.experiment.training.task import build_data, build_module, task_validation
 from dd_lightning.experiment.training.task_trainer import (
     is_built_in,
@@ -54,10 +55,27 @@ class Trained:
         """What the task's own validation logs, on the run's validation data."""
         if not is_built_in(self.values):  # its `setup` may draw the split, so it begins anew
             return task_validation(self.values).metrics(self._copy_into)
-        data = build_data(self.values)
-        return dict(
-            validation_trainer(self.values).validate(self.module, datamodule=data, verbose=False)[0]
+        harness = Harness(self.values)
+        harness.check(self.module)
+        trainer: Any = validation_trainer(self.values)
+        trainer.callbacks.append(harness)
+        metrics, *_ = trainer.validate(
+            self.module, datamodule=build_data(self.values), verbose=False
         )
+        return {**metrics, **harness.scores}
+
+    def test(self) -> dict[str, float]:
+        """Return what the task's `test_step` logs, as `trainer.test` after a `fit` would."""
+        if not is_overridden("test_step", self.module):
+            raise SettingError(
+                f"--test needs a `test_step`, which {type(self.module).__name__} lacks. To score "
+                "other files with its validation, give task.data.validation=FILES instead."
+            )
+        task = task_validation(self.values)  # It begins anew, so that it draws the run's split.
+        task.metrics(self._copy_into)
+        trainer = validation_trainer(self.values)
+        by_loader = trainer.test(task.module, datamodule=task.data, verbose=False)
+        return {name: value for metrics in by_loader for name, value in metrics.items()}
 
     def _copy_into(self, module: pl.LightningModule) -> None:
         state = self.module.state_dict()

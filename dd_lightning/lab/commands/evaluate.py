@@ -43,6 +43,9 @@ def parse(argv: list[str] | None) -> argparse.Namespace:
         help="Take the task from this run's folder (default: the run that contains the file).",
     )
     parser.add_argument("--untrained", action="store_true", help="Evaluate the initial weights.")
+    parser.add_argument(
+        "--test", action="store_true", help="Run the task's test_step on its test set instead."
+    )
     parser.add_argument("--json", action="store_true", help="Print the result as one JSON object.")
     return parser.parse_intermixed_args(argv)
 
@@ -50,8 +53,9 @@ def parse(argv: list[str] | None) -> argparse.Namespace:
 def table(answers: dict[str, Any]) -> str:
     """Return a line for each figure."""
     rows = {"model": f"{answers['model']} ({answers['parameters']:,} parameters)"}
-    for name, value in answers["validation"].items():
-        rows[f"validation: {name.replace('_', ' ')}"] = f"{value:.4f}"
+    for stage in ("validation", "test"):
+        for name, value in answers.get(stage, {}).items():
+            rows[f"{stage}: {name.replace('_', ' ')}"] = f"{value:.4f}"
     for source, accuracies in answers.get("references", {}).items():
         for method, value in accuracies.items():
             rows[f"for comparison, {source}: {method}"] = f"{value:.3f}"
@@ -77,7 +81,7 @@ def main(argv: list[str] | None = None) -> int:
             "model": str(trained.file),
             "task": task["name"],
             "parameters": sum(parameter.numel() for parameter in trained.module.parameters()),
-            "validation": trained.validate(),
+            **({"test": trained.test()} if arguments.test else {"validation": trained.validate()}),
         }
     except ValueError as error:
         return report_error(error, "evaluate: ")

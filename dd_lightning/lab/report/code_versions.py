@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from dd_lightning.checksums import read_json, sealed
 from dd_lightning.files import write_atomically
+from dd_lightning.settings.reading import warn
 
+GIT_S = 10.0
 CODE_FILE = "code.json"
 CODE = "code"  # the column of a study that tells the versions apart
 UNEDITED = "unedited"  # in that column: the run uses none of the edited modules
@@ -34,6 +38,24 @@ def record_code(folder: Path, code: Mapping[str, str], is_resumed: bool) -> None
             digests.append(digest)
     if history or (folder / CODE_FILE).exists():
         write_atomically(folder / CODE_FILE, sealed(json.dumps(history, indent=1).encode()))
+
+
+def with_commit(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a new run's settings with the working folder's Git commit, if it has one.
+
+    If they are those of another run, which had other code, this warns.
+    """
+    describe = ["git", "describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]
+    try:
+        found = subprocess.run(
+            describe, capture_output=True, text=True, timeout=GIT_S
+        ).stdout.strip()
+    except (OSError, subprocess.TimeoutExpired):  # Git is not installed, or its disk hangs.
+        found = ""
+    if (before := values["launcher"].get("commit")) not in (None, found):
+        warn(f"these settings were run at commit {before}, but this is {found or 'no Git folder'}.")
+    launcher = {key: value for key, value in values["launcher"].items() if key != "commit"}
+    return {**values, "launcher": launcher | ({"commit": found} if found else {})}
 
 
 def edited_since(folder: Path, code: Mapping[str, str]) -> list[str]:

@@ -191,6 +191,15 @@ def _training_seconds(run: StudyRun) -> float | None:
     return None if began_s is None else _seconds(run) - began_s
 
 
+def _parameters(run: StudyRun) -> float | None:
+    return float(sum(run.series.elements)) or None
+
+
+def _flops(run: StudyRun) -> float | None:
+    """The estimate of scaling laws: 6 for each trained parameter and processed token."""
+    return 6 * (_parameters(run) or 0) * total_of(run.summary, "tokens") or None
+
+
 def _faults(run: StudyRun) -> float:
     return float(len(run.series.faults.happened()))
 
@@ -272,6 +281,8 @@ MEASURES: dict[str, Measure] = {
     "agreement": Measure("agreement of contributions", _agreement, form=".3f"),
     "steps": Measure("steps of all learners", "per_learner.steps", form=".0f"),
     "tokens": Measure("tokens processed (thousands)", "per_learner.tokens", THOUSANDS, ".0f", 3),
+    "parameters": Measure("trained parameters", _parameters),
+    "flops": Measure("FLOPs (6 N D)", _flops),
     "tokens_merged": Measure(
         "tokens merged (thousands)", "per_learner.tokens_merged", THOUSANDS, ".0f", 3
     ),
@@ -290,7 +301,7 @@ MAXIMIZED = (
     *(SPEED_UP, "goodput", "uptime", "tokens_merged", "tokens_merged_share"),
     *("accuracy", "learner_accuracy", "recall_at_1", "expert_share_min", "least_weight_share"),
 )
-NEITHER = ("rounds", "contributors", "agreement", "steps", "tokens")
+NEITHER = ("rounds", "contributors", "agreement", "steps", "tokens", "parameters")
 
 
 def measure_of(name: str) -> Measure:

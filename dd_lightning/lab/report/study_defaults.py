@@ -8,8 +8,8 @@ from msgspec import structs
 
 from dd_lightning.experiment.settings.study import StudyPlan
 from dd_lightning.lab.report.measures import OF_MERGES, TIME_TO_LOSS, StudyRun
-from dd_lightning.records.quality import validation_set_of
-from dd_lightning.settings.nested import is_below
+from dd_lightning.records.quality import LIKE_THE_LOSS, validation_set_of
+from dd_lightning.settings.nested import is_below, value_at
 
 MOST_LOGGED_COLUMNS = 4  # of the numbers that merge rules have logged, and of validation sets
 
@@ -17,7 +17,7 @@ MOST_LOGGED_COLUMNS = 4  # of the numbers that merge rules have logged, and of v
 def with_default_measures(
     plan: StudyPlan, runs: Sequence[StudyRun], swept: Sequence[str]
 ) -> StudyPlan:
-    """Add the validation sets, what merge rules log, and for networks the time to a loss."""
+    """Add validation sets, benchmarks, what merge rules log, and for networks a loss's time."""
     logged = dict.fromkeys(
         OF_MERGES + name for run in runs for name in run.series.merges.merge_means
     )
@@ -26,6 +26,12 @@ def with_default_measures(
     sets = dict.fromkeys(f"metrics.{name}" for name in metrics if validation_set_of(name))
     if len(sets) <= MOST_LOGGED_COLUMNS:
         measures[1:1] = sets
+    if any(value_at(run.config, "evaluate.harness") for run in runs):
+        metrics = (name for run in runs for name in run.summary["metrics"])
+        scores = dict.fromkeys(
+            f"metrics.{name}" for name in metrics if not name.startswith(LIKE_THE_LOSS)
+        )
+        measures[1:1] = list(scores)[:MOST_LOGGED_COLUMNS]
     drawn = plan.draw
     compares_networks = any(is_below(name, ["network"]) for name in swept)
     # Stored rows have no curves, and different tasks have no common loss.

@@ -57,7 +57,7 @@ from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.extras import missing_extra
 from dd_lightning.lab.commands.shared_flags import as_settings
 from dd_lightning.lab.report.aim_view import with_choices
-from dd_lightning.lab.report.code_versions import record_code
+from dd_lightning.lab.report.code_versions import record_code, with_commit
 from dd_lightning.lab.report.measures import check_study, objective_of
 from dd_lightning.launch.clusters.cluster import RUNNING, engine_of, submit_run, watch_run
 from dd_lightning.launch.clusters.engine import NoAnswer
@@ -172,6 +172,11 @@ def run_experiment(config: DictConfig) -> Any:
         # The task's settings may refer to this number, so all are resolved again.
         config.trainer.max_steps = steps_of_epochs(values)
         values = values_of(config)
+    if values.get("tokens_per_parameter") and not values["launcher"].get("resume"):
+        from dd_lightning.experiment.training.epochs import length_by_size
+
+        config.budget.tokens, config.trainer.max_steps = length_by_size(values)
+        values = with_sites(values_of(config), hydra_config.overrides.task)
     if hydra_config.mode != RunMode.MULTIRUN:
         check_run_folder("hydra.run.dir", hydra_config.run.dir)
         return _watch(folder, values) if _is_on_cluster(folder, values) else _play(folder, values)
@@ -310,6 +315,7 @@ def _new_settings(folder: Path, values: dict[str, Any]) -> Settings:
     """Check the settings of a new run, and claim its folder."""
     choices = HydraConfig.get().runtime.choices
     values = name_aim_experiment(for_new_run(values), choices.get("experiment"))
+    values = with_commit(values)
     settings = check_settings(with_choices(values, choices, own_code(values)))
     check_study(settings.values)
     if (folder / TAPE).exists():
