@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import importlib.util
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -26,11 +26,15 @@ NAME = "decoupled_diloco"
 def register_strategy() -> None:
     """Once in a process; the strategy itself is imported when it is first asked for by name."""
     for package in (*PACKAGES, *FABRICS):
-        home = f"{package}.strategies"
-        if home in sys.modules:
-            _register(package, sys.modules[home])
-        else:
-            sys.meta_path.insert(0, _WhenImported(package, home))
+        when_imported(f"{package}.strategies", functools.partial(_register, package))
+
+
+def when_imported(home: str, action: Callable[[ModuleType], None]) -> None:
+    """Call `action` with a module: now if it is imported, and otherwise as soon as it is."""
+    if home in sys.modules:
+        action(sys.modules[home])
+    else:
+        sys.meta_path.insert(0, _WhenImported(home, action))
 
 
 def _register(package: str, strategies: ModuleType) -> None:
@@ -56,8 +60,9 @@ def _make(package: str, **options: Any) -> Any:
 class _WhenImported:
     """A finder that finds nothing itself: it adds one line to the end of one module's import."""
 
-    def __init__(self, package: str, home: str) -> None:
-        self.package, self.home = package, home
+    def __init__(self, home: str, action: Callable[[ModuleType], None]) -> None:
+        self.home = home
+        self.action = action
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -70,9 +75,9 @@ class _WhenImported:
             return spec
         execute = spec.loader.exec_module
 
-        def execute_and_register(module: ModuleType) -> None:
+        def execute_and_act(module: ModuleType) -> None:
             execute(module)
-            _register(self.package, module)
+            self.action(module)
 
-        spec.loader.exec_module = execute_and_register  # type: ignore[method-assign]
+        spec.loader.exec_module = execute_and_act  # type: ignore[method-assign]
         return spec

@@ -7,6 +7,7 @@ import subprocess
 
 RETURNS = "DD_RETURNS"  # a shell command; it succeeds where the process will be started again
 RUN_CONFIG = "DD_RUN"  # in a script that `dd-lightning run` has started: the run's config.yaml
+SEED = "DD_SEED"  # with which a launcher has seeded a script before its first line
 UNSENT = "DD_UNSENT"  # at a site: the file for last work that finds no syncer
 DEVICES = "DD_DEVICES"  # how many GPUs a scheduler has booked for a learner: a rank for each
 ASK_S = 2.0

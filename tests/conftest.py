@@ -60,7 +60,6 @@ def _same_umask():
 def _new_script():
     """Each test is a script that has not asked for its data slot yet."""
     if slots := sys.modules.get("dd_lightning.learner.data.slots"):
-        slots.SCRIPT.knows_slot = False
         slots._KNOWN.clear()
         slots._PROMISED.clear()
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from dd_lightning.protocol.data.hands import Deck
 from dd_lightning.protocol.header_bytes import checksum
 from dd_lightning.protocol.messages import (
     Applied,
@@ -23,6 +24,7 @@ from dd_lightning.protocol.messages import (
     CutRecorded,
     CutTaken,
     DataSummary,
+    DataVerdict,
     DonateState,
     FilesPart,
     FilesWanted,
@@ -32,9 +34,11 @@ from dd_lightning.protocol.messages import (
     Fragment,
     FragmentWanted,
     Goodbye,
+    Holding,
     Initial,
     Inner,
     Join,
+    Lease,
     Message,
     Nothing,
     Payload,
@@ -71,6 +75,7 @@ from dd_lightning.transport.syncer_channel import SyncerChannel
 
 MOST_BYTES = 128 << 20
 BOUND_S = 60.0  # on every wait of the tests: loose, for a busy machine
+DECK = Deck("d", (3, 2))
 
 
 def describe(data: bytes | memoryview) -> Payload:
@@ -138,6 +143,7 @@ def from_learner(data: bytes) -> list[tuple[Message, bytes | None]]:
         (Attach(syncer=1, addresses=("tcp://a:1", "tcp://b:1"), most_bytes=9), None),
         (ClockTaken(step=2, clock=CLOCK, **generation), None),
         (Goodbye(reason="done", **generation), None),
+        (Holding(deck=DECK, hand=DECK.first_hand(1), part=1, **generation), None),
         (FirstBatches(digest="d", **generation), None),
         (Remark(text="t", **generation), None),
         (FilesPart(offset=0, total=2, data=b"PK", **generation), None),
@@ -190,6 +196,13 @@ def from_syncer(data: bytes) -> list[tuple[Message, bytes | None]]:
         (CLOCK, None),
         (Released(**generation), None),
         (RoomUpTo(round=3, **generation), None),
+        (
+            Lease(
+                deck="d", number=1, hand=DECK.first_hand(0), dealt=[(0, 2)], epoch=1, **generation
+            ),
+            None,
+        ),
+        (DataVerdict(refusal="no", **generation), None),
         (SlotGiven(run_id="run", index=1, count=2, seed=0), None),
         (FilesWanted(offset=0, **generation), None),
         (Stay(**generation), None),

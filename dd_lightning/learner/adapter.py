@@ -72,6 +72,7 @@ class Adapter:
             also get the run's initial weights.
         restores_data: whether the framework goes on in the data from its own checkpoint.
         draws_batches: whether the framework iterates over the loaders, and not the script.
+        fetches_ahead: whether it takes one batch ahead from a loader without a length.
     """
 
     options: Options
@@ -89,6 +90,7 @@ class Adapter:
     companions: Sequence[nn.Module] = ()
     restores_data: bool = False
     draws_batches: bool = False
+    fetches_ahead: bool = False
 
     @classmethod
     def of(cls, model: nn.Module, options: Options, name: str = "PyTorch") -> Self:

@@ -53,7 +53,7 @@ class Announcement:
             counters += f", epoch {self.epoch} (start_epoch=)"
         hooks = f"; start hooks see {self.hooks_see}" if self.hooks_see else ""
         return [
-            f"learner {learner} data: {data} (data=, own_order=)",
+            f"learner {learner} data: {data} (data=)",
             f"learner {learner} files: {places}; a subfolder with its id wherever another learner "
             "writes first (learner=, own_path)",
             f"learner {learner} begins at: {counters}",

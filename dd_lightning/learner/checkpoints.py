@@ -44,12 +44,6 @@ CHECKPOINT_KEY = "decoupled_diloco"
 ALL_LOADED = "_CheckpointConnector.resume_end"  # Lightning's barrier: all but the random states
 RNG_OF_RANKS = "rng_of_ranks"  # random states of the ranks after the first
 ORDER = "order"  # the random states from which the order of the present pass was drawn
-DATA_BEGINS_ANEW = (
-    "after a restart, its data begins again at the first batch, unless your own code restores "
-    "its place. Only a `DataLoader` with a length goes on by itself (in a plain loop, after "
-    "`learner.prepare`). For a stream, give the LightningDataModule `skip_to(batches)`, or other "
-    "loops `skip_to=`."
-)
 
 # --------------------------------------------------------------------- random states
 
@@ -431,21 +425,3 @@ def go_on(state: Mapping[str, Any], trainer: Any) -> None:
 def can_skip(datamodule: Any) -> bool:
     """Whether the user's datamodule has `skip_to(batches)`."""
     return callable(getattr(datamodule, "skip_to", None))
-
-
-def position_of(datamodule: Any, own: int, known: int) -> int:
-    """The position, in micro-batches, at which the data begins; the datamodule is told.
-
-    Never backward: the greater of both. A datamodule without `skip_to` begins at `own`, and what
-    was drawn between the two is drawn again.
-
-    Args:
-        own: of the checkpoint that was loaded, 0 without one.
-        known: the highest that the syncer has heard of for this learner's part of the data.
-    """
-    position = max(own, known)
-    if can_skip(datamodule):
-        if position:
-            datamodule.skip_to(position)
-        return position
-    return own

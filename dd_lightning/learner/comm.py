@@ -138,11 +138,12 @@ class Inbox:
     def __init__(self) -> None:
         self._slots: queue.SimpleQueue[list[Delivery]] = queue.SimpleQueue()  # each of one, or none
         self._newest: dict[int, list[Delivery]] = {}  # by fragment
+        self.put_back: deque[Delivery] = deque()  # by the taker, which gets them again first
 
     @property
     def is_empty(self) -> bool:
         """Whether nothing waits."""
-        return self._slots.empty()
+        return self._slots.empty() and not self.put_back
 
     def put(self, delivery: Delivery) -> None:
         """Add one; in one thread."""
@@ -156,6 +157,8 @@ class Inbox:
 
     def take(self, timeout_s: float = 0.0) -> Delivery | None:
         """The next one, waiting at most so long; in one other thread."""
+        if self.put_back:
+            return self.put_back.popleft()
         while True:
             try:
                 return self._slots.get(block=timeout_s > 0, timeout=timeout_s).pop()

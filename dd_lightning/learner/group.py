@@ -56,6 +56,7 @@ class Op(IntEnum):
     WAIT = 2  # rank 0 waits for somebody else, and the ranks for it
     WELCOME = 3  # admitted: the syncer's message
     CUT = 4  # a consistent cut is recorded: its id
+    LEASE = 14  # more of the data is dealt: the syncer's message
 
     WRITE = 5  # take tensors from rank 0: their names
     READ = 6  # hand this rank's shards of tensors to rank 0: their names
@@ -91,13 +92,19 @@ T = TypeVar("T")
 _BEFORE_JOINING: weakref.WeakKeyDictionary[Any, Group] = weakref.WeakKeyDictionary()  # by world
 
 
+def own_rank() -> tuple[int, int]:
+    """Return this process's rank, and the number of ranks."""
+    has_ranks = dist.is_available() and dist.is_initialized()
+    return (dist.get_rank(), dist.get_world_size()) if has_ranks else (0, 1)
+
+
 def of_rank_zero(compute: Callable[[], T], kind: type[T]) -> T:
     """What rank 0 computes or raises, on all ranks. For the time before a learner has its Group.
 
     `compute` makes no collective. It may wait for longer than the process group's timeout, as for
     a syncer that is still queued.
     """
-    if not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1:
+    if own_rank()[1] == 1:
         return compute()
     if dist.group.WORLD not in _BEFORE_JOINING:
         _BEFORE_JOINING[dist.group.WORLD] = Group(None, SignalStop())

@@ -23,7 +23,8 @@ from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.transfers import StateCopies
 from dd_lightning.learner.values import GroupValues
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.messages import Welcome
+from dd_lightning.protocol.data.leases import Draw
+from dd_lightning.protocol.messages import Lease, Welcome
 
 FINISH, RESET, CUT_ORDERED, CUT_DUE = 1, 2, 4, 8  # flags at the end of a section
 
@@ -120,6 +121,11 @@ class LeadingSession(LearnerSession):
             self._group.order(Op.WELCOME, data=msgspec.msgpack.encode(welcome))
         super()._welcomed(welcome, config)
 
+    def _leased(self, lease: Lease) -> None:
+        if not self._syncer.is_released:  # the last download is waited for outside a section
+            self._group.order(Op.LEASE, data=msgspec.msgpack.encode(lease))
+            super()._leased(lease)
+
     def _next(self, timeout_s: float) -> Delivery | None:
         self._group.still_waits()
         return super()._next(timeout_s)
@@ -152,6 +158,7 @@ class FollowingSession:
         self.finish_reason = ""
         self.boundary_s: float | None = None
         self.data_position = data_position
+        self.draws: dict[str, Draw] = {}
         self.reset_inner = False
         self.theta: Mapping[str, Tensor] = {}  # rank 0 has it
         self.steps = 0  # inner steps of the schedule that are done
@@ -208,6 +215,9 @@ class FollowingSession:
     def finish(self, reason: str, withholds: bool = False) -> None:
         self._follow()
 
+    def ask(self, *question: Any) -> Any:
+        raise AssertionError("only rank 0 talks to the syncer")
+
     def await_uploads(self) -> None:
         """Rank 0 makes them."""
 
@@ -244,6 +254,9 @@ class FollowingSession:
             self.welcome = msgspec.msgpack.decode(order.data, type=Welcome)
             self.config = SyncerConfig.load(self.welcome.config)
             self._values.place(())  # it follows rank 0, which watches the buffers
+        elif order.op == Op.LEASE:
+            lease = msgspec.msgpack.decode(order.data, type=Lease)
+            self.draws[lease.deck].take(lease)
         elif order.op == Op.CUT:
             self._cut = order.data.decode()
         elif order.op in (Op.WRITE, Op.READ, Op.UNITE):

@@ -9,6 +9,7 @@ Searches of the `Tuner` run the same loops without the Trainer's callbacks, and 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -18,7 +19,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader, IterableDataset
 
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
@@ -27,11 +27,11 @@ from dd_lightning.learner.adapter import MOST_SKIPPED, MOST_WITHOUT_STEP, Traine
 from dd_lightning.learner.announcement import log_remark
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.cuts import CutRecorder, ShardFiles
+from dd_lightning.learner.data.dividing import for_training
 from dd_lightning.learner.data.preparing import SharedData
-from dd_lightning.learner.data.samplers import keep_order, sampler_kwargs, with_own_order
-from dd_lightning.learner.data.sharding import DataSlot, is_shard, shard_loader
-from dd_lightning.learner.data.slots import SCRIPT, ask_slot, told
-from dd_lightning.learner.data.tar_shards import is_pipeline
+from dd_lightning.learner.data.sharding import DataSlot
+from dd_lightning.learner.data.slots import ask_slot
+from dd_lightning.learner.data.watched import has_indices
 from dd_lightning.learner.exchange import saved_weights
 from dd_lightning.learner.exchange.joining import Session
 from dd_lightning.learner.exchange.meaning import with_datamodule
@@ -68,6 +68,11 @@ STREAM_LEFT_WHOLE = (
     'the script divides the stream itself, say data="none". If it does not, read '
     "`trainer.strategy.slot.index` instead."
 )
+EPOCHS_END_FIRST = (
+    "max_epochs={epochs} would end the training at step {steps}, before max_steps={most}, because "
+    'an epoch is divided among the {learners} learners. Pass data="seed" to keep whole epochs, or '
+    "raise max_epochs."
+)
 
 
 class StreamedCheckpointIO(TorchCheckpointIO):
@@ -99,7 +104,6 @@ class LearnerHooks(Strategy):
     _is_group = False  # whether this learner has a process group
     _writes_folder = False  # whether a checkpoint is a directory into which every rank writes
     _counts_tokens = True  # whether this rank's batches are not another rank's too
-    _replaces_samplers = False  # it is one process, and shuffles as the ranks of a group would
 
     runtime: Runtime | None = None  # None: the real clock, and sockets
     _places_log_dir = False
@@ -130,7 +134,7 @@ class LearnerHooks(Strategy):
 
     @property
     def data(self) -> str:
-        """How this learner's samples differ from the others': "seed", "shard" or "none"."""
+        """How this learner's samples differ from the others': the option `data`."""
         return self.options.data
 
     @property
@@ -141,7 +145,7 @@ class LearnerHooks(Strategy):
     @property
     def slot(self) -> DataSlot:
         """This learner's part of the data, as `index` of `count`."""
-        return told(self._slot)
+        return self._slot
 
     @property
     def given_slot(self) -> int:
@@ -281,10 +285,10 @@ class LearnerHooks(Strategy):
             return DataSlot(0, 1)
         if self._session is None and not (self._may_join and self._is_fitting):
             if self._learner is not None and self._learner.is_retired:
-                return self._learner._slot
+                return self._learner.slot
             return ask_slot(self.options, self.runtime)
         self._join()
-        return self._joined._slot
+        return self._joined.slot
 
     def _join(self) -> None:
         if self._session is not None:
@@ -306,6 +310,7 @@ class LearnerHooks(Strategy):
             sees_every_batch=True,
             restores_data=self._data_restored,
             draws_batches=True,
+            fetches_ahead=True,
         )
         max_steps = trainer.max_steps if trainer.max_steps > 0 else None
         if self._learner is not None and self._learner.has_finished:
@@ -330,11 +335,9 @@ class LearnerHooks(Strategy):
         for callback in self._trainer.callbacks:
             if not hasattr(callback, "on_joined"):
                 continue
-            knew_slot = SCRIPT.knows_slot
             divided_streams = self._divides_streams
             callback.on_joined(self._trainer)
             if home_of(callback.on_joined).startswith("dd_lightning."):
-                SCRIPT.knows_slot = knew_slot
                 self._divides_streams = divided_streams
 
     def _take_over_loops(self) -> None:
@@ -363,62 +366,33 @@ class LearnerHooks(Strategy):
         self._cuts = CutRecorder(learner, boundary, shards, lambda: self._is_last_step)
         trainer.callbacks = [self._first, *trainer.callbacks, self._cuts]
 
-    @property
-    def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        """Lightning asks for them where it replaces a loader's sampler by `DistributedSampler`."""
-        inner = getattr(super(), "distributed_sampler_kwargs", {"num_replicas": 1, "rank": 0})
-        if not self._differs_in_data:
-            return inner
-        learner = self._joined
-        return sampler_kwargs(
-            inner,
-            self.data,
-            training=True,
-            slot=learner.welcome.data_slot,
-            slots=learner.num_data_slots,
-            seed=learner.welcome.config["seed"],
-        )
-
     def process_dataloader(self, dataloader: object) -> object:
-        """A training loader is about to draw its first random numbers."""
-        if self._differs_in_data and self._trainer._accelerator_connector.use_distributed_sampler:
-            if self._is_group:
-                keep_order(dataloader)
-            if self.data == "shard":
-                dataloader = self._shard(dataloader)
-            elif self._replaces_samplers and not self._is_group:
-                dataloader = with_own_order(dataloader, self.distributed_sampler_kwargs)
-        if self._is_training and self._trainer.training:
-            self._joined.reseed(dataloader)
+        """A training loader is about to be measured, and to draw its first random numbers."""
+        trainer = self._trainer
+        if self._is_fitting and trainer.training and not self._only_searches:
+            dataloader = self._for_training(dataloader)
+        if self._is_training and trainer.training:
+            self._joined.take(dataloader)
         elif self._is_training:
             self._joined.data_report.hold_out(dataloader)
         return super().process_dataloader(dataloader)
 
-    def _shard(self, loader: object) -> object:
-        if is_pipeline(loader) and self._divides_streams:  # such as a `WebLoader`
-            return self._joined._slot.shard(loader)
-        if not isinstance(loader, DataLoader):
+    def _for_training(self, loader: object) -> object:
+        trainer = self._trainer
+        options = with_datamodule(self.options, self.lightning_module, trainer.datamodule)
+        is_asked = self.data == "shard"
+        if trainer.overfit_batches:
+            options = dataclasses.replace(options, data="none")
+        elif is_asked and not trainer._accelerator_connector.use_distributed_sampler:
+            options = dataclasses.replace(options, data="seed" if has_indices(loader) else "none")
+        elif is_asked and not (self._divides_streams or has_indices(loader)):
+            options = dataclasses.replace(options, data="none")
+            if self._session is not None:
+                self._joined._warn(STREAM_LEFT_WHOLE)
+        if not (options.deals or self._is_training):
             return loader
-        if isinstance(loader.dataset, IterableDataset) and not self._divides_streams:
-            self._joined._warn(STREAM_LEFT_WHOLE)
-            return loader
-        slot = self._joined._slot
-        ranks = self.distributed_sampler_kwargs["num_replicas"] // slot.count
-        if is_shard(loader) and getattr(loader.sampler, "num_replicas", 0) > ranks:
-            raise SettingError(
-                'the training data is this learner\'s part already, and data="shard" would divide '
-                'it again; allowed here: data="seed" (for a task: learner.data=seed).'
-            )
-        return shard_loader(loader, slot, ranks)
-
-    @property
-    def _differs_in_data(self) -> bool:
-        """Whether the loader that is being made is for training, beside other learners."""
-        if self.data == "none" or not self._is_fitting or not self._trainer.training:
-            return False
-        if self.data == "shard" and self._may_join and not self._only_searches:
-            self._join()  # the number of steps that `configure_optimizers` asks for depends on it
-        return self._session is not None and self._session.config.learners != 1
+        # The number of steps that `configure_optimizers` asks for depends on the planned learners.
+        return for_training(loader, options, self._slot, copies=True)
 
     def _before_start_hooks(self) -> None:
         self._shared_data.begin_training()
@@ -449,11 +423,14 @@ class LearnerHooks(Strategy):
         plan = self._loops.plan
         if trainer.max_epochs > 0 and math.isfinite(trainer.num_training_batches):
             steps = plan.steps_of(trainer.max_epochs)
+            self._require_enough_epochs(steps)
             if steps < (learner.max_steps or math.inf):  # its epochs end first
                 learner.count_own_steps()
                 learner.data_report.steps = steps
                 if learner.is_late:  # it ends with the others
                     learner.max_steps = steps
+        intervals = (config.interval for config in trainer.lr_scheduler_configs)
+        learner.data.is_by_epochs = "epoch" in intervals
         is_new = not (learner.has_checkpoint or trainer.global_step)
         if is_new and learner.is_late and not learner.is_done_at(learner.first_step):
             for remark in trainer_late.follow_epoch(trainer, plan, learner.first_step):
@@ -468,6 +445,16 @@ class LearnerHooks(Strategy):
                 learner._warn(NEGATIVE_LENGTH.format(name=type(config.scheduler).__name__))
         self._stop_if_done()
 
+    def _require_enough_epochs(self, steps: float) -> None:
+        """Refuse divided epochs that end before the `max_steps` which whole ones would reach."""
+        trainer = self._trainer
+        learners = self._joined.data.shortening
+        limit = trainer.limit_train_batches
+        is_limited = isinstance(limit, int) and limit <= trainer.num_training_batches
+        if steps < trainer.max_steps <= steps * learners and not is_limited:
+            numbers = {"epochs": trainer.max_epochs, "steps": steps, "most": trainer.max_steps}
+            raise SettingError(EPOCHS_END_FIRST.format(learners=learners, **numbers))
+
     # ------------------------------------------------------------------ training
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
@@ -476,6 +463,7 @@ class LearnerHooks(Strategy):
         if not self._is_training:
             return
         learner, self._is_counted = self._joined, False
+        learner.check_data(batch)
         if learner.counter is None:
             self._start()
         elif self._taken_over:

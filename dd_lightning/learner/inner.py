@@ -68,7 +68,6 @@ class OverDDP(LearnerHooks, DDPStrategy):
         device = self.root_device
         self._extend(SingleDeviceStrategy)
         vars(self).update(_root_device=device, global_rank=0, local_rank=0, world_size=1)
-        self._replaces_samplers = True
 
 
 class OverModelParallel(LearnerHooks, ModelParallelStrategy):
@@ -269,9 +268,7 @@ def _auto() -> Strategy:
     """On a Mac Lightning refuses every DDPStrategy, even one of a single process."""
     if not torch.backends.mps.is_available():
         return DDPStrategy()
-    strategy = _single_device()
-    vars(strategy)["_replaces_samplers"] = True
-    return strategy
+    return _single_device()
 
 
 NAMES: dict[str, Callable[[], Strategy]] = {

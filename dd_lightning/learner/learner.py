@@ -10,6 +10,7 @@ This file has the order of events: join, start, step, finish, leave. The work is
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -33,12 +34,13 @@ from dd_lightning.learner.checks.steps import StepWatch
 from dd_lightning.learner.checks.watch import TrainingWatch
 from dd_lightning.learner.clock.pacing import Pacing
 from dd_lightning.learner.counting import StepCounter, TokenCounter
+from dd_lightning.learner.data.dividing import for_training
 from dd_lightning.learner.data.learner_data import Earlier, LearnerData
 from dd_lightning.learner.data.position import DataPosition
 from dd_lightning.learner.data.randomness import RandomStreams
 from dd_lightning.learner.data.report import DataReport
 from dd_lightning.learner.data.sharding import DataSlot
-from dd_lightning.learner.data.slots import as_on_rank_zero, told
+from dd_lightning.learner.data.slots import as_on_rank_zero
 from dd_lightning.learner.exchange import saved_weights
 from dd_lightning.learner.exchange.compiling import compile_codecs
 from dd_lightning.learner.exchange.first_download import load_weights, origin_of_weights
@@ -122,10 +124,10 @@ class Learner(Pacing):
             are as in `DecoupledDiLoCoStrategy`. The other options follow.
 
     Keyword Args:
-        data: Choose what `prepare` returns. "seed" gives all data in this learner's own order,
-            "shard" gives its part, and "none" changes nothing.
+        data: This is as in the strategy, for the loaders that `prepare` is given. With `max_steps`,
+            their epochs stay whole unless it is "shard".
         skip_to: After a restart, this function is called with the number of batches that the
-            learner has already drawn. A stream needs it to go on where it was.
+            learner has already drawn. A stream then need not read its way back.
         batch_size: Give the samples in a rank's batch, so that `skip_to` finds the right place even
             if that size changes.
         prefix: This is put before the names of the model's tensors. Use it to share a run with
@@ -163,7 +165,7 @@ class Learner(Pacing):
         self.logged = LoggedValues()
         self.announcement = Announcement()
         self.counter: StepCounter | None = None  # from `start` to `leave`
-        self._data = LearnerData(self.adapter, is_plain_loop=adapter is None)
+        self.data = LearnerData(self.adapter)
         self._watch = TrainingWatch()
         self._module = self._named(self._bare)
         self._block = contextlib.ExitStack()
@@ -172,8 +174,6 @@ class Learner(Pacing):
         self._hooks: list[RemovableHandle] = []
         self._observers: list[Callable[[], None]] = []
         self._is_plain = adapter is None
-        # A script's own loop shows only with its first batch where a restart has put its data.
-        self._has_batches_to_count = not self.adapter.draws_batches
         self._cannot_join = ""  # the reason, in a copy or in a learner that was replaced
         self._has_departed = False  # at SIGTERM, ahead of `leave`
         self._generation = 0  # of its connection, at the last step
@@ -249,11 +249,9 @@ class Learner(Pacing):
     @property
     def slot(self) -> DataSlot:
         """This learner's part of the data."""
-        return told(self._slot)
-
-    @property
-    def _slot(self) -> DataSlot:
-        return DataSlot(self.welcome.data_slot, self.num_data_slots, self.welcome.config["seed"])
+        welcome = self.welcome
+        planned = welcome.config["learners"] or 0
+        return DataSlot(welcome.data_slot, self.num_data_slots, welcome.config["seed"], planned)
 
     @torch.compiler.disable
     def step(
@@ -340,21 +338,31 @@ class Learner(Pacing):
             self.resume()
 
     def prepare(self, loader: Any) -> Any:
-        """Return the training loader to iterate over: under `data="shard"` this learner's part of
-        it, under `data="seed"` the loader itself, with an order of this learner's own. After a
-        restart, a `DataLoader` with a length goes on behind the last batch that was trained on."""
-        if self.adapter.options.data == "shard" and self.welcome.config["learners"] != 1:
-            loader = self._slot.shard(loader)
-        self.reseed(loader)
+        """Return the training loader to iterate over, whose samples the syncer deals.
+
+        After a restart it goes on behind the last batch that was trained on. All ranks call this.
+        """
+        self.join()
+        # A loop's `max_steps` may have been counted in whole epochs, and would never be reached.
+        divides = self.max_steps is None
+        options = self.adapter.options
+        loader = for_training(
+            loader, options, self.slot, divides=divides, beside=self.data.prepared
+        )
+        self.take(loader)
         return loader
 
-    def reseed(self, loader: Any) -> None:
-        """Give this learner an order of its own in a loader whose sampler has its own seed or
-        generator, as `DistributedSampler` has. Call it before iterating."""
+    def take(self, loader: Any) -> None:
+        """Let a loader take part that `for_training` has returned."""
         self.join()
-        ranks = 1 if self.group is None else self.group.size
-        learners = self._joined.config.learners or self.num_data_slots
-        self._data.take_loader(loader, self._slot, learners, ranks)
+        self.data.take(loader, self.slot, self._joined, self.group)
+
+    def reseed(self, loader: Any) -> None:
+        """Do to a loader itself what `prepare` does, without dividing its epochs."""
+        options = self.adapter.options
+        if options.data == "shard":  # that would make a copy
+            options = dataclasses.replace(options, data="seed")
+        self.take(for_training(loader, options, self.slot, divides=False))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that this learner needs to resume. Save it with model and optimizer.
@@ -487,11 +495,14 @@ class Learner(Pacing):
         self._batch_size = joining.batch_size
         name = options.identity.learner
         steps = self.first_step - self.start_step, session.steps - self.start_step
-        is_first = self._slot.index == 0 and (name == "0" or session.config.learners == 1)
-        self._data.streams = RandomStreams.of_learner(
-            name, is_first, steps, "rng" in self.restored, options.own_randomness
+        is_first = self.slot.index == 0 and (name == "0" or session.config.learners == 1)
+        rank = 0 if self.group is None else self.group.rank
+        self.data.streams = RandomStreams.of_learner(
+            name, is_first, steps, "rng" in self.restored, options.own_randomness, rank
         )
-        self._place_data(session)
+        has_ended = self._earlier is None and not self.was_interrupted
+        notes = self._saved_notes()
+        self.data.place(session, Earlier(has_ended, self.has_checkpoint, self.restored, notes))
         if self._is_plain:
             self.data_report.watch(self.model, self.start)
 
@@ -538,21 +549,6 @@ class Learner(Pacing):
                 f"this process has trained in run {welcome.run_id} before, and takes over that "
                 "run's weights. To train a new model from its own weights, start a new run"
             )
-
-    def _place_data(self, session: Session) -> None:
-        """Set the position at which this learner's data goes on."""
-        loader = self._saved_notes().get("loader")
-        if loader is None:  # no checkpoint describes it
-            loader = {"salted_at": self.first_step - self.start_step if self.own_steps else 0}
-        is_new_process = self._earlier is None and not self.was_interrupted
-        steps = self.own_steps, session.steps
-        is_own_loop = not self.adapter.draws_batches
-        counts_alone = is_own_loop and self.bound != BY_STEPS and bool(self.schedulers)
-        earlier = Earlier(
-            is_new_process, self.has_checkpoint, self.restored, loader, steps, counts_alone
-        )
-        reported = self.welcome.data_position
-        session.data_position = self._data.place(session.data_position, reported, earlier)
 
     def skip_batches(self, batches: int) -> None:
         """Count the batches that a restart has skipped as steps, so that the rates fit the data.
@@ -659,10 +655,10 @@ class Learner(Pacing):
         """Say how this learner has begun. Only after a step has every loop shown its loader."""
         self.announcement.is_made = True
         options = self.adapter.options
-        remark = self._data.repetition_remark()
+        remark = self.data.repetition_remark()
         if remark is not None:
             self._remark(remark)
-        data = self._data.description(self._slot)
+        data = self.data.description(self.slot)
         files = Places.of(options).used
         for line in self.announcement.lines(options.identity.learner, data, files):
             if self.adapter.runtime is None:
@@ -689,8 +685,8 @@ class Learner(Pacing):
         self.counter.saw(batch, output, tokens)
         self.data_position.saw()
         # A restart loses accumulated gradients, so a loader goes on behind the last whole step.
-        if self.counter.step_is_open or not self.data_position.was_read:
-            self._joined.data_position = self.data_position.position
+        if self.counter.step_is_open or self.data_position.reading is None:
+            self.data.settle(self._joined)
         self.data_report.saw(batch)
 
     def before_step(self, closure: Closure | None = None) -> Closure | None:
@@ -700,23 +696,13 @@ class Learner(Pacing):
             The closure that the step is to use.
         """
         self._joined.copies.settle()
-        self._count_skipped_batches()
-        self._has_batches_to_count = False
+        self.check_data()
         return self._watch.before_step(closure)
 
-    def read_position(self) -> int:
-        """Return the position in the schedule, which is settled from the first forward pass on."""
-        if self.data_report.inputs:
-            self._count_skipped_batches()
-        return super().read_position()
-
-    def _count_skipped_batches(self) -> None:
-        """Move the position by what a restart has skipped, once the loop trains on a batch."""
-        if not self._has_batches_to_count:
-            return
-        batches = self.data_position.skipped_batches(self.bound == BY_STEPS)
-        self._has_batches_to_count = not batches  # a forward pass may come before the first batch
-        self.skip_batches(batches)
+    def check_data(self, batch: Any = None) -> None:
+        """Before the first step, raise SettingError if the run refuses this learner's data."""
+        if self._earlier is None:
+            self.data.check(self._joined, self.group, batch)
 
     @torch.compiler.disable
     def boundary(self) -> None:
@@ -766,7 +752,7 @@ class Learner(Pacing):
         self._watch.after_step()  # while the weights are still the optimizer's own result
         self.own_steps += 1
         self.data_position.stepped()
-        session.data_position = self.data_position.position
+        self.data.settle(session)
         session.rate = self.rates.rate
         for syncer in session.syncers:
             syncer.core.rate_factor = self.rates.factor
@@ -776,7 +762,7 @@ class Learner(Pacing):
         if session.syncers and not self.announcement.is_made:
             self._announce()
         is_compared = session.syncers and session.config.learners != 1 and self._earlier is None
-        for message in self._data.news(session.config, bool(is_compared)):
+        for message in self.data.news(session, bool(is_compared)):
             self._say(message)
         self._watch.after_merges()
         self.streams.make_own()
@@ -901,7 +887,7 @@ class Learner(Pacing):
             del interrupts.JOINED.learners[self.adapter.options.identity]
         for hook in self._hooks:
             hook.remove()
-        self._data.close()
+        self.data.close()
         if self.counter is not None:
             self.counter.close()
         if self._rates is not None:
@@ -927,32 +913,23 @@ class Learner(Pacing):
     @property
     def streams(self) -> RandomStreams:
         """The state of the global random generators: common to all learners, or this one's own."""
-        return self._data.streams
+        return self.data.streams
 
     @property
     def data_report(self) -> DataReport:
         """What the loop has shown of its data."""
-        return self._data.report
+        return self.data.report
 
     @property
     def data_position(self) -> DataPosition:
         """How far the training loader is read."""
-        return self._data.position
+        return self.data.position
 
     def _notes(self) -> dict[str, Any]:
-        return super()._notes() | {"loader": self.data_position.state()}
+        return super()._notes() | self.data.state()
 
     def _steps_of_a_pass(self) -> int:
         return self.data_position.steps_of_a_pass()
-
-    @property
-    def has_own_part(self) -> bool | None:
-        """Whether the training loader has only this learner's part; None if none was seen."""
-        return self._data.has_own_part
-
-    @has_own_part.setter
-    def has_own_part(self, value: bool | None) -> None:
-        self._data.has_own_part = value
 
     @property
     def trail(self) -> Trail:

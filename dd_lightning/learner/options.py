@@ -18,7 +18,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.learner.errors import NotARun
 from dd_lightning.transport.keys import load_dial_keys
 
-DATA_MODES = ("seed", "shard", "none")
+DATA_MODES = ("auto", "shard", "seed", "none", "live")
 CHOICES = {
     "own_order": ("auto", True, False),
     "start_weights": ("auto", "global", "script"),
@@ -43,7 +43,7 @@ class Options:
     """The arguments that all training loops share; `Learner` describes them."""
 
     identity: Identity
-    data: str = "seed"
+    data: str = "auto"
     tokens: Callable[[Any], int] | None = None
     connect_timeout_s: float = 60.0
     takeover: bool = False
@@ -61,6 +61,11 @@ class Options:
     start_weights: str = "auto"
     start_epoch: str = "auto"
     prepare_data: str = "auto"
+
+    @property
+    def deals(self) -> bool:
+        """Whether the syncer is to deal the samples of the script's loaders."""
+        return self.data == "shard" or (self.data in ("auto", "seed") and bool(self.own_order))
 
     def for_copies(self) -> Options:
         """Return the options without the user's functions and objects, which may not pickle."""
@@ -82,7 +87,7 @@ class Options:
         learner: str | int | None = None,
         *,
         key: str | None = None,
-        data: str = "seed",
+        data: str = "auto",
         connect_timeout: float | timedelta = 60.0,
         may_differ: str | Sequence[str] = (),
         **others: Any,
@@ -101,8 +106,8 @@ class Options:
         identity = identify(syncer, learner, key, needs_syncer=False)
         if data not in DATA_MODES:
             raise SettingError(
-                f"data is {data!r}; allowed: {' | '.join(DATA_MODES)}. Use seed for an order of "
-                "its own per learner, shard for disjoint parts, none to leave the sampler alone."
+                f"data is {data!r}; allowed: {' | '.join(DATA_MODES)}. Use seed to keep whole "
+                "epochs, shard to divide a stream too, and none to leave the loader alone."
             )
         for name, allowed in CHOICES.items():
             if others.get(name, "auto") not in allowed:

@@ -30,9 +30,18 @@ from dd_lightning.learner.inner_state import InnerExchange, InnerState
 from dd_lightning.learner.state.other_state import OtherState
 from dd_lightning.learner.transfers import StateCopies
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.data.leases import Draw
 from dd_lightning.protocol.learner_core import NOTHING_HELD, JoinState, LearnerCore
 from dd_lightning.protocol.learner_link import ATTACHED
-from dd_lightning.protocol.messages import Checkpointed, Fragment, Released, SendInitial, Welcome
+from dd_lightning.protocol.messages import (
+    Checkpointed,
+    Fragment,
+    Lease,
+    Message,
+    Released,
+    SendInitial,
+    Welcome,
+)
 from dd_lightning.scheduler import UNSENT
 from dd_lightning.stored.learner_state import STATE_VERSION
 
@@ -60,6 +69,7 @@ class LearnerSession:
         self.copies = StateCopies()  # of parameters and optimizer state: settled before a change
         self.boundary_s: float | None = None  # what the last boundary took, waits not counted
         self.data_position = syncer.join.data_position  # micro-batches drawn, over all lives
+        self.draws: dict[str, Draw] = {}  # of the data that the syncer deals, by name
         self.reset_inner = False  # the inner optimizer is to forget its state
         self.theta: dict[str, Tensor] = {}  # the global weights, once finished, if they are known
         self.bound = syncer.join.bound  # what ends its loop
@@ -185,6 +195,34 @@ class LearnerSession:
                     "global weights. If the run is resumed, start this learner again"
                 )
 
+    def ask(
+        self, question: Message, kind: type, wait_s: float, fits: Callable[[Any], bool] = bool
+    ) -> Any:
+        """Say something, and return the syncer's answer of this kind; None if it takes too long.
+
+        All else that comes meanwhile is left for the next boundary.
+        """
+        others = []
+        answer = None
+        deadline = self.now() + wait_s
+        again_s = self.now() + self.config.timeouts.heartbeat
+        self._syncer.say(question)
+        while answer is None and self.now() < deadline and not self._may_go:
+            if self.now() >= again_s:  # it may have met no connection
+                again_s = self.now() + self.config.timeouts.heartbeat
+                self._syncer.say(question)
+            delivery = self._next(SLICE_S / 2)  # a simulation stretches a whole slice
+            if delivery is None:
+                continue
+            if isinstance(delivery.message, kind) and fits(delivery.message):
+                answer = delivery.message
+                continue
+            others.append(delivery)
+            if isinstance(delivery.message, Released):
+                break
+        self._syncer.comm.inbox.put_back.extendleft(reversed(others))
+        return answer
+
     def exchange(self, state: InnerState) -> None:
         """Make the inner optimizer known; wait for another learner's state if one was promised."""
         inner = self._inner = InnerExchange(state, self.copies, self._syncer)
@@ -210,12 +248,19 @@ class LearnerSession:
         seconds = self.clock.end(now)
         waits = self.core.must_wait(now)
         self._report("waiting" if waits else "training", seconds, loss)
+        self._ask_for_data(now)
         self.boundary_s = self.now() - begun  # its report goes out with the next one
         if waits:
             self._wait_for_round()
         while self._syncer.comm.has_more_at(self.core.step):
             self._wait_and_answer(self.now() + SLICE_S)
         self._give_state()
+
+    def _ask_for_data(self, now: float) -> None:
+        round_trip_s = self._syncer.link.progress.round_trip_s
+        for draw in self.draws.values():
+            if (holding := draw.due(now, round_trip_s)) is not None:
+                self._syncer.say(holding)
 
     def use_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
         """Go on with the optimizers that the loop has put in place of its first ones."""
@@ -492,14 +537,22 @@ class LearnerSession:
             self._welcomed(message, delivery.payload)
         elif not self._syncer.is_admitted or self._syncer.take(delivery):
             return
+        elif isinstance(message, Lease):
+            if message.deck in self.draws and self.draws[message.deck].is_answer(message):
+                self._leased(message)
         elif isinstance(message, SendInitial):
             self._send_initial(message.fragments)
         elif self._inner is not None:
             self._inner.take(message, delivery.payload, self.now())
 
+    def _leased(self, lease: Lease) -> None:
+        self.draws[lease.deck].take(lease)
+
     def _welcomed(self, welcome: Welcome, config: SyncerConfig) -> None:
         self._syncer.welcomed(welcome, config)
         self._last_welcome = welcome
+        for draw in self.draws.values():
+            self._syncer.say(draw.rejoined(self.now()))
         if self._inner is not None:
             self._inner.welcomed(welcome)
         if welcome.send_initial:
@@ -551,6 +604,8 @@ class LearnerSession:
         self, state: str = "training", seconds: float | None = None, loss: float | None = None
     ) -> None:
         schedule = {"position": self.steps, "bound": self.bound, "rate": self.rate}
+        moving = (draw for draw in self.draws.values() if draw.is_moving)
+        schedule["trained"] = {draw.deck.name: draw.hand.trained for draw in moving}
         schedule["clock"] = self._syncer.followed_clock
         self._syncer.comm.call(
             self._syncer.link.report,

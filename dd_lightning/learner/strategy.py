@@ -64,12 +64,12 @@ def _bare(named: type[CombinedStrategy], inner: type[Strategy]) -> Any:
 class DecoupledDiLoCoStrategy(CombinedStrategy):
     """Trains a Trainer's model as one learner of a Decoupled DiLoCo run::
 
-        strategy = DecoupledDiLoCoStrategy(inner="ddp", data="shard")
+        strategy = DecoupledDiLoCoStrategy(inner="ddp")
         trainer = pl.Trainer(strategy=strategy, devices=8, max_steps=100_000)
 
     While the syncer is offline, the learner keeps training, and uploads that work when the syncer
     returns. A learner that is killed loses the work since its last upload. After a restart it
-    goes on with its next batch. For a stream, that needs `skip_to(batches)` in the data module.
+    goes on with its next batch. A stream reads its way back, unless the data module has `skip_to`.
 
     `dd-lightning run` and `join` set `syncer`, `learner` and `key` through the environment.
 
@@ -88,8 +88,9 @@ class DecoupledDiLoCoStrategy(CombinedStrategy):
         tokens: This function counts the tokens of a batch, if the module has no
             `count_tokens(batch)`. The default is the sum of the attention mask, or else the size of
             `input_ids`, or else the batch size.
-        data: With "seed", each learner shuffles the whole dataset in its own order. With "shard",
-            learners read disjoint parts. With "none", the samplers stay as they are.
+        data: By default the syncer deals the samples, and an epoch is divided among the planned
+            learners. "seed" keeps whole epochs, and "shard" also divides a stream by samples.
+            "none" leaves the loader alone, and "live" does not even resume it after a restart.
         connect_timeout: `fit` raises ConnectionError if the first connection takes longer than this
             many seconds. Later outages have no time limit.
         takeover: If True, this learner replaces a connected learner with the same id.
@@ -111,9 +112,7 @@ class DecoupledDiLoCoStrategy(CombinedStrategy):
             default is `DD_MAY_DIFFER`.
         sets_rates: Pass True if the module changes its learning rates, optimizers or schedulers
             itself, according to `schedule_step`. This turns off the warnings about such changes.
-        own_order: Under `data="seed"`, True mixes the learner's id into the seeds of samplers, and
-            starts a WebDataset at this learner's shards. Pass False if the script splits its data
-            itself. "auto" means True, unless the script seems to do that.
+        own_order: False leaves the loader alone, as `data="none"` does.
         start_weights: Choose what `on_train_start` sees in a learner that joins late. An EMA needs
             the run's "global" weights, and a fixed reference model needs those that the "script"
             has built. "auto" means "global", with a warning if the script has such a hook.
@@ -134,7 +133,7 @@ class DecoupledDiLoCoStrategy(CombinedStrategy):
         *,
         key: str | None = None,
         tokens: Callable[[Any], int] | None = None,
-        data: str = "seed",
+        data: str = "auto",
         connect_timeout: float | timedelta = 60.0,
         takeover: bool = False,
         data_slot: int | None = None,

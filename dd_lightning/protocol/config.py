@@ -142,8 +142,8 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     """The first round waits for this many learners, for up to `timeouts.start`. `null` means the
     quorum."""
     max_learners: Annotated[Several | None, May.SEND] = None
-    """The data is split into this many parts, and further learners are refused. With `null`, there
-    is a part for each planned learner, and further ones share a part."""
+    """The run has this many data slots, and refuses further learners. With `null`, any number can
+    be added. Only a script that divides its data by `data_slot()` needs slots for later sites."""
     on_lost_quorum: Literal["degrade", "wait"] = "degrade"
     """If fewer learners are left than the quorum, `degrade` merges those, and `wait` pauses the
     merges."""

@@ -28,12 +28,14 @@ from dd_lightning.protocol.messages import (
     Contributed,
     Contribution,
     ContributionHeader,
+    DataVerdict,
     Finish,
     FinishNow,
     Fragment,
     Goodbye,
     Initial,
     Join,
+    Lease,
     Message,
     Payload,
     Pong,
@@ -59,6 +61,7 @@ MOST_STEPS_KEPT = 1000  # durations, while the syncer is away
 LOSSES = 20
 CODEC_TIMES = 5  # fragments, of which the median time is reported
 ROUND_TRIPS = 64
+FOR_TRAINING = SendInitial | Clock | FinishNow | RoomUpTo | Stay | Lease | DataVerdict
 
 # --------------------------------------------------------------------- what the driver is to do
 
@@ -368,7 +371,7 @@ class LearnerLink:
             self._drop_closed(message.fragment, message.key)
         elif isinstance(message, Released):
             self._drop(ENDED)
-        elif not isinstance(message, SendInitial | Clock | FinishNow | RoomUpTo | Stay):
+        elif not isinstance(message, FOR_TRAINING):
             plugins = [one for one in self._plugins if isinstance(message, one.messages)]
             return any([plugin.receive(message) for plugin in plugins])
         return True
@@ -625,6 +628,7 @@ class ProgressReport:
     boundary_seconds: deque[float] = field(default_factory=lambda: deque(maxlen=MOST_STEPS_KEPT))
     losses: deque[float] = field(default_factory=lambda: deque(maxlen=LOSSES))
     round_trips: deque[float] = field(default_factory=lambda: deque(maxlen=ROUND_TRIPS))
+    round_trip_s: float = 0.0  # the latest, which any thread may read
     pings: int = 0  # reports that ask for an answer, numbered from 1
     _sent_s: float = float("-inf")
     _pinged_s: float = float("-inf")
@@ -702,7 +706,8 @@ class ProgressReport:
         """The answer to a ping."""
         sent_s = self._unanswered.pop(ping, None)
         if sent_s is not None:
-            self.round_trips.append(now - sent_s)
+            self.round_trip_s = now - sent_s
+            self.round_trips.append(self.round_trip_s)
 
 
 class UnacknowledgedApplies:

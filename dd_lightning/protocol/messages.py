@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 import msgspec
 
 from dd_lightning.protocol import header_bytes
+from dd_lightning.protocol.data.hands import Deck, Hand, Number, Ranges
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -294,6 +295,7 @@ class Progress(OfGeneration):
     step_seconds: tuple[Seconds, ...] = ()
     boundary_seconds: tuple[Seconds, ...] = ()
     data_position: Count = 0  # micro-batches drawn, over all lives
+    trained: dict[Name, Number] = {}  # `Hand.trained`, by the name of each deck that it reads
     seconds_stepping: Seconds = 0.0  # of this process
     losses: tuple[float, ...] = ()  # training loss of (at most) the last 20 steps
     ping: Count = 0  # number of this report, answered by `Pong` when > 0
@@ -426,8 +428,27 @@ class DataSummary(OfGeneration):
     doublings: Annotated[int, msgspec.Meta(ge=0, le=MOST_DOUBLINGS)] = 0
     field: Annotated[int, msgspec.Meta(ge=0, lt=MOST_FIELDS)] = 0
     is_part: bool = False  # no other learner is meant to draw these samples
-    # Under data="shard": the smallest checksums of the samples before they were divided.
-    whole: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MOST_KEYS)] = ()
+    asks: bool = False  # for a `DataVerdict`, before its first step
+    decks: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()  # that must be shared
+    first_batch: OptionalName = ""  # a digest, if it is of a stream that nobody divides
+
+
+class Holding(OfGeneration):
+    """The places of a data set that a learner has read and holds. With a `number` it asks for a
+    `Lease` of `wanted` more."""
+
+    deck: Deck
+    hand: Hand
+    part: Count  # of a pass, which is its own
+    number: Count = 0
+    wanted: Number = 0
+    batch: Count = 0  # places in a batch; 0: one place lasts for many
+    keeps_part: bool = False  # it reads its whole part itself, however slow it is
+    is_opening: bool = False  # of a new process, which goes on with its slot's hand
+    assumed: Number = 0  # how far that has trained by its position, if the syncer has no hand
+    is_news: bool = False  # it goes on otherwise than the event log says
+    dealt: Ranges = []  # as the last `Lease` said, which a syncer in `epoch` gave
+    epoch: Count = 0
 
 
 class FragmentWanted(OfGeneration):
@@ -552,6 +573,23 @@ class SlotGiven(Message):
     index: Count
     count: Count
     seed: int
+    learners: Count = 0  # that are planned; 0: there is no plan
+
+
+class Lease(OfGeneration):
+    """Answer to `Holding`: the learner's hand with more places, and all that is dealt so far."""
+
+    deck: str
+    number: int
+    hand: Hand
+    dealt: Ranges
+    epoch: int
+
+
+class DataVerdict(OfGeneration):
+    """Answer to `DataSummary.asks`: why the learner must not train on its data, or ""."""
+
+    refusal: str = ""
 
 
 class FilesWanted(OfGeneration):
@@ -868,6 +906,7 @@ TO_SYNCER = (
     | FilesPart
     | UnsavedBuffers
     | DataSummary
+    | Holding
     | FragmentWanted
     | Attach
     | ClockTaken
@@ -885,6 +924,8 @@ TO_LEARNER = (
     Welcome
     | Refused
     | SlotGiven
+    | Lease
+    | DataVerdict
     | FilesWanted
     | Rejoin
     | SendInitial

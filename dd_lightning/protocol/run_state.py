@@ -27,6 +27,7 @@ from dd_lightning.protocol.actions import Action, Record, Send, Warn
 from dd_lightning.protocol.bandwidth.links import Links
 from dd_lightning.protocol.clock.sizes import Sizes
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.data.dealer import Dealer
 from dd_lightning.protocol.layout import Layout, first_transfer_s, whole_state_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import (
@@ -381,6 +382,7 @@ class Start:
     has_mirror: bool = False
     rebuilt_ms: int = 0  # when the run was rebuilt from its learners; 0: never
     weights_from: tuple[str, ...] = ()  # `Join.state_from` of those who may give version 0; (): any
+    slots: Mapping[str, int] = field(default_factory=dict)  # in the event log, by learner
 
 
 class RunState:
@@ -413,6 +415,7 @@ class RunState:
         self.exits = Exits()
         self.links = Links(self)
         self.positions = DataPositions()
+        self.dealer = Dealer(self)
         self.tokens = Tokens()
         self._total: tuple[int, float] | None = None  # tokens_merged after so many merges
         # rounds
@@ -709,6 +712,7 @@ class RunState:
             "training": len(self.live) - len(self.handed_in),  # who is to come back
             "meaning": asdict(self.meaning),
             "positions": self.positions.state(),
+            "cursors": self.dealer.state(),
             **self.fragments.state(),
             **self.arrivals.state(),
             **self.exits.state(self.handed_in),
@@ -746,6 +750,7 @@ class RunState:
         self.merges = state["merges"]
         self.meaning = Meaning(**state["meaning"])
         self.positions = DataPositions(state["positions"])
+        self.dealer.restore(state["cursors"])
         for part in (self.fragments, self.arrivals, self.exits, self.tokens):
             part.restore(state)
         made = [(epoch, number) for epoch, number in state["versions"]]

@@ -266,6 +266,7 @@ def learner_stats(member: Member, run: RunState) -> dict[str, Any]:
         "logged": {name: value for name, value in member.logged if math.isfinite(value)},
         "steps_unreported_max": member.coalesced_most + 1 if member.state == LOST else 0,
         "version_gap": version_gap(member, run),
+        "data_sets": run.dealer.status(member.data_slot),
     }
 
 
@@ -320,6 +321,7 @@ def run_status(
         else [],
         "warnings": list(run.notices.warned.values()),
         "problems": _problems(run, is_ending),
+        "data_sets": run.dealer.status(),
         "absent": run.attendance.status(),
         "awaited": list(run.recovery_wait.awaited),
         "rollbacks": run.history.rollbacks,

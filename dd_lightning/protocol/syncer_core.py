@@ -40,6 +40,7 @@ from dd_lightning.protocol.messages import (
     FinishNow,
     FirstBatches,
     Goodbye,
+    Holding,
     Initial,
     Join,
     Message,
@@ -64,7 +65,8 @@ from dd_lightning.protocol.saving.checkpoints import Checkpoints
 from dd_lightning.protocol.schedule import Schedule
 from dd_lightning.protocol.status import Advice, learner_stats, run_status
 
-ROUTINE = (Progress, ContributionHeader, Received, Applied)  # may share a review (`pacing.py`)
+# These may share a review (`pacing.py`).
+ROUTINE = (Progress, ContributionHeader, Received, Applied, Holding)
 STATS_EVERY_S = 2.0
 PAUSE_STEPS, PAUSE_SECONDS = 10, 5.0  # without a step for the longer of the two: paused
 
@@ -123,6 +125,7 @@ class SyncerCore:
             Applied: self._applied,
             Checkpointed: self._checkpointed,
             FirstBatches: self._first_batches,
+            Holding: self.run.dealer.lease,
             Finish: self._finish,
             ClockTaken: self.progress.corrections.taken,
             Goodbye: lambda member, message, _, now: self._leave(member, GONE, message.reason, now),
@@ -412,9 +415,8 @@ class SyncerCore:
                 self.run.warn_once(
                     "same batches",
                     f"learners {other.learner} and {member.learner} train on the same batches, so "
-                    'one of them adds nothing. Give each learner a part: data="shard", with '
-                    "learner.prepare(loader) in a plain loop. Or add "
-                    "dd_lightning.data_slot().index to a seed that sets only the loader's order",
+                    "one of them adds nothing. Let the run deal the data: leave out data= and "
+                    "own_order=, and in a plain loop iterate over learner.prepare(loader)",
                 )
 
     def _finish(self, member: Member, message: Finish, _: Any, now: float) -> None:
@@ -436,6 +438,7 @@ class SyncerCore:
         run = self.run
         member.account.saw(message.odometer)
         run.positions.heard(member.data_slot, message.data_position)
+        run.dealer.heard(member.data_slot, message.trained)
         self.first_download.reported(member, message.digests)
         if member.released:
             self.ending.say_released(member)

@@ -11,7 +11,7 @@ import json
 import logging
 import os
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -160,6 +160,17 @@ class Account:
     def _entry(self, kind: str, reason: str) -> dict[str, Any]:
         assert kind in KINDS, kind
         return self.notes.setdefault(kind, {}).setdefault(reason, {"count": 0, "examples": []})
+
+
+def reading_lines(data_sets: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return a sentence for each data set of a status or a summary: how much of it is read."""
+    lines = []
+    for data in data_sets[-MAX_EXAMPLES:]:
+        passes = data["read"] / data["size"]
+        amount = f"{passes:.0%} of" if passes < 1 else f"{passes:.2f} passes over"
+        readers = _amount(len(data["slots"]), "learners")
+        lines.append(f"data: {amount} {_amount(data['size'], data['unit'])} read, by {readers}")
+    return lines
 
 
 def read_account(run_dir: str | os.PathLike[str]) -> Account | None:

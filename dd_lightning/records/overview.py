@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from dd_lightning.errors import some_names
+from dd_lightning.records.data_account import reading_lines
 from dd_lightning.records.live import (
     LearnerTable,
     all_learners,
@@ -89,6 +90,7 @@ def overview(status: Status) -> RenderableType:
     lines: list[RenderableType] = [_bar(status), Text(fitted(_losses(status), ", "))]
     if metric := status.get("task_metric"):
         lines.append(Text(metric))
+    lines += map(Text, reading_lines(status.get("data_sets", ())))
     if learners:
         site = _column_if_filled("site", learners)
         link = _column_if_filled("link", learners)

@@ -129,6 +129,7 @@ class RunReader(Observer):
         self._saved_tokens = 0.0  # in the weights of the newest checkpoint
         self._initial_loss: float | None = None
         self._evaluation: Event = {"loss": None, "metrics": {}, "t_s": 0.0}  # the newest
+        self._data_sets: dict[str, dict[str, Any]] = {}  # with what each data slot has read
 
     def feed(self, event: Event) -> None:
         """Take the next event."""
@@ -160,6 +161,19 @@ class RunReader(Observer):
         digest = event.get("parameters_sha256")
         self._parameters_sha256 = digest if re.fullmatch("[0-9a-f]{64}", digest or "") else None
         self._seconds = finite(event.get("seconds")) or max(self._seconds, event["t_s"])
+
+    def on_learner_stats(self, event: Event) -> None:
+        for data in event.get("data_sets", ()):
+            known = self._data_sets.setdefault(data["name"], {**data, "slots": {}})
+            known["slots"][data["slots"][0]] = data["read"]
+
+    def _data_read(self) -> dict[str, Any]:
+        """Return the field that says how much of each dealt data set is read, if there is one."""
+        rows = [
+            data | {"read": sum(data["slots"].values()), "slots": sorted(data["slots"])}
+            for data in self._data_sets.values()
+        ]
+        return {"data_sets": rows} if rows else {}
 
     def on_fate(self, event: Event) -> None:
         self._fates |= dict.fromkeys(event["tensors"], (event["fate"], event["why"]))
@@ -231,6 +245,7 @@ class RunReader(Observer):
             "versions": self._versions,
             **self._forgotten(forgotten),
             **self._not_merged(),
+            **self._data_read(),
             **self.incidents.summary(self._initial_loss, self._evaluation),
         }
 

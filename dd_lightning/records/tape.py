@@ -62,6 +62,7 @@ FIELDS: dict[str, tuple[str, ...]] = {
         "donation": "learner donor transfer outcome",
         "learner_checkpoint": "learner generation step",
         "clock": "learner generation step clock",  # from that step on its schedule follows this
+        "hand": "learner generation deck hand",  # the places of a data set that it goes on with
         "link": "learner up_bits up_share down_bits down_share",
         "rounded": "learner generation fragment version",  # it was sent that version in 8 bits
         "learner_stats": "learner generation step odometer",
@@ -358,6 +359,17 @@ def last_second(path: str | os.PathLike[str]) -> float:
                 return float(event["t_s"])
             end = begin
     return 0.0
+
+
+def recent_slots(path: Path) -> dict[str, int]:
+    """The data slot of each learner's last join among the newest rows, which are not compressed."""
+    if not path.is_file():
+        return {}
+    with open(path, "rb") as file:
+        joins = (_sound_event(line) for line in file if line.startswith(b'{"event":"join"'))
+        return {
+            join["learner"]: join["data_slot"] for join in joins if join and "data_slot" in join
+        }
 
 
 def read_evaluations(folder: Path) -> list[Event]:

@@ -144,6 +144,7 @@ def _migrate_state(state: Mapping[str, Any], path: Path) -> State:
 
 def _migrate_core(stored: Mapping[str, Any], path: Path) -> State:
     core = _absent_keys(stored) | dict(stored)
+    core.setdefault("cursors", [])  # before 10
     # Before 9 each of several syncers had a run's id of its own.
     core["run_id"] = core.pop("first_run", "") or core["run_id"]
     # Up to 9 a script's arguments were masked by other rules, so their checksums say nothing.

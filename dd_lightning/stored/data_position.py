@@ -33,7 +33,10 @@ def migrate_position(
 
     def by_source(places: list[dict[str, Any]]) -> dict[str, Any]:
         pairs = zip(known, places, strict=False)
-        return {name: place | {"origin": 0, "weight": weight} for (name, weight), place in pairs}
+        return {
+            name: place | {"origin": 0, "weight": weight, "pieces": 1}
+            for (name, weight), place in pairs
+        }
 
     position["ranks"] = [
         {reader: state | {"feeds": by_source(state["feeds"])} for reader, state in states.items()}

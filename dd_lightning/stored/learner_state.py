@@ -1,7 +1,8 @@
 """Migrates a learner's state in its checkpoint, and the marks in folders that learners share.
 
 The versions of the state: 1 has a fixed `start_step` and no `first_step`, 2 no kept work in a
-distributed checkpoint, 3 no `peak_rate`, 4 no `continued_at`, and 5 no place in a pass.
+distributed checkpoint, 3 no `peak_rate`, 4 no `continued_at`, 5 no place in a pass, and 6 no
+hands of dealt data.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ from typing import Any
 
 from dd_lightning.stored.several_syncers import interleaved
 
-STATE_VERSION = 6
+STATE_VERSION = 7
 LACKS_PLACE = "lacks_place"  # in a state whose position names no batch of a pass
+OF_LOADER = ("length", "batch_size", "batches_per_step", "was_moved")
 BY_FRAGMENT = ("versions", "pending", "contents")
 
 
@@ -25,6 +27,12 @@ def migrate_learner_state(stored: Mapping[str, Any]) -> dict[str, Any]:
     if state.get("version", STATE_VERSION) == STATE_VERSION:
         return state
     state.setdefault("first_step", state.get("start_step", 0))
+    notes = json.loads(state.get("schedules") or "{}")
+    if "loader" in notes:
+        notes["loader"] = {key: value for key, value in notes["loader"].items() if key in OF_LOADER}
+        state["schedules"] = json.dumps(notes)
+    if state["version"] == 6:
+        return state
     state[LACKS_PLACE] = True  # its position counts the loop's calls
     if "weights" in state:  # it had a record for each of several syncers
         first, *_ = records = json.loads(state["weights"])

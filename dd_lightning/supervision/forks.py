@@ -191,10 +191,10 @@ def main() -> None:
     request, files = _serve(control)
     request["environment"] = set_by_imports | request["environment"]
     _begin(request, files, server)
-    sys.excepthook = _print_without_this_file
+    sys.excepthook = print_from_script
     code = 1
     try:
-        _run(request["arguments"])
+        run_as_python(request["arguments"])
         code = 0
     except SystemExit as end:
         code = _exit_code(end)
@@ -266,7 +266,7 @@ def _begin(request: Mapping[str, Any], files: Sequence[int], server: int) -> Non
         to.write(b"%d\n" % os.getpid())
 
 
-def _run(arguments: Sequence[str]) -> None:
+def run_as_python(arguments: Sequence[str]) -> None:
     """As `python ARGUMENTS`: a module after -m, or a script."""
     if arguments[0] == "-m":
         sys.argv = list(arguments[1:])
@@ -295,11 +295,14 @@ def _leave(code: int) -> NoReturn:
     os._exit(code & 0xFF)
 
 
-def _print_without_this_file(
-    kind: type[BaseException], error: BaseException, trace: TracebackType | None
+def print_from_script(
+    kind: type[BaseException],
+    error: BaseException,
+    trace: TracebackType | None,
+    callers: Sequence[str] = (),
 ) -> None:
     """What a user's script raised is shown from the script on."""
-    ours = (__file__, runpy.__file__, "<frozen runpy>")
+    ours = (*callers, __file__, runpy.__file__, "<frozen runpy>")
     while trace is not None and trace.tb_frame.f_code.co_filename in ours:
         trace = trace.tb_next
     sys.__excepthook__(kind, error.with_traceback(trace), trace)

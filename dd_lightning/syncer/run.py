@@ -34,7 +34,7 @@ from dd_lightning.protocol.run_state import Start, SyncerPlugin
 from dd_lightning.protocol.syncer_core import SyncerCore
 from dd_lightning.records import TapeError
 from dd_lightning.records.running_summary import RunningSummary
-from dd_lightning.records.tape import TAPE, TapeWriter, last_second
+from dd_lightning.records.tape import TAPE, TapeWriter, last_second, recent_slots
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.stored.event_log import SCHEMA
 from dd_lightning.stored.several_syncers import convert
@@ -591,7 +591,11 @@ class SyncerRun:
             resumed=self._settings.resume,
             plugins=plugins,
             start=Start(
-                began.began_ms, began.is_mirrored, began.rebuilt_ms, self._settings.weights_from
+                began.began_ms,
+                began.is_mirrored,
+                began.rebuilt_ms,
+                self._settings.weights_from,
+                recent_slots(self._settings.run_dir / TAPE) if self._settings.resume else {},
             ),
         )
 

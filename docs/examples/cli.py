@@ -7,7 +7,7 @@ from torch.utils.data import DataLoader
 
 class Data(BoringDataModule):
     def train_dataloader(self):
-        return DataLoader(self.random_train, shuffle=True)  # so that each learner has its own order
+        return DataLoader(self.random_train, shuffle=True)
 
 
 if __name__ == "__main__":

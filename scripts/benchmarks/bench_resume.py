@@ -2,6 +2,7 @@
 
 python scripts/benchmarks/bench_resume.py [--samples 10000000 --batch-size 32]
 
+This concerns loaders that are left alone; dealt ones skip nothing.
 The learner had read nine tenths of its first pass. The peer is the same loader's first batch
 without a restart, which is almost all shuffling. Both are processor time, and take turns.
 """
@@ -19,6 +20,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from dd_lightning.learner.data.position import DataPosition, Restart
 from dd_lightning.learner.data.sharding import DataSlot
+from dd_lightning.learner.data.undealt import OwnOrder
+from dd_lightning.learner.data.watched import watch
 
 REPEATS = 3
 
@@ -31,7 +34,7 @@ def loaders(samples: int, batch_size: int) -> dict[str, Callable[[], Any]]:
         "DistributedSampler": lambda: DataLoader(
             rows, batch_size, sampler=DistributedSampler(rows, 1, 0)
         ),
-        'data="shard"': lambda: DataSlot(0, 2).shard(DataLoader(rows, batch_size, shuffle=True)),
+        "a fixed part": lambda: DataSlot(0, 2).shard(DataLoader(rows, batch_size, shuffle=True)),
     }
 
 
@@ -42,14 +45,15 @@ def seconds_to_first_batch(loader: Any, skipped: int) -> float:
         restart = Restart(
             saved=0,
             position=skipped,
-            has_checkpoint=False,
-            has_random_states=False,
             is_in_todays_batches=False,
             mark=None,
             restore_first_process=lambda: None,
         )
         position.begin(0, {}, restart)
-        position.take(loader, ranks=1)
+    reading = OwnOrder()
+    reading.position = position
+    watch(loader, reading)
+    position.take(loader, ranks=1)
     began = time.process_time()
     batches = iter(loader)
     next(batches)

@@ -24,7 +24,7 @@ from .own import REVISION
 from .ready import ReadyShards
 from .shards import Manifest, Shard, read_manifest
 from .split import ALPHA, NATURAL, deal_samples, own_samples
-from .stream import ShardStream, StreamPlan
+from .stream import ShardLoader, ShardStream, StreamPlan
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ class ShardDataModule(pl.LightningDataModule):
         batch_size: samples a step and rank.
         num_workers: loader processes; any number gives the same batches.
         seed: order of the training stream.
-        data_slot, num_data_slots: this learner's fixed, disjoint share of the training shards.
+        data_slot, num_data_slots: this learner's own share of the training shards.
         validation_samples: the same first samples for everyone, at most so many.
         validation_half: "tune" and "report" share no sample: choose settings by one, and say what
             they reach on the other.
@@ -188,18 +188,21 @@ class ShardDataModule(pl.LightningDataModule):
         return read_groups(self.folder, self.manifest())
 
     def train_dataloader(self) -> DataLoader:
-        shards, plan = self.manifest().train, self._plan()
-        self._stream = ShardStream(
-            self.folder,
-            shards,
-            plan,
-            self.batch_size,
-            collate=self.collate(),
-            read=self._read(),
-            owned=self._owned(shards, plan),
-        )
+        self._stream = self._stream_of(self._plan())
         self._stream.start = self.samples_consumed
-        return DataLoader(self._stream, batch_size=None, num_workers=self.num_workers)
+        return ShardLoader(self._stream, self._parts, self.num_workers)
+
+    def _stream_of(self, plan: StreamPlan) -> ShardStream:
+        shards = self.manifest().train
+        owned = self._owned(shards, plan)
+        return ShardStream(
+            self.folder, shards, plan, self.batch_size, self.collate(), self._read(), owned
+        )
+
+    def _parts(self) -> list[ShardStream]:
+        """The streams of the slots that help each other. Under a non-IID split none does."""
+        slots = range(self.num_data_slots) if self.split.name == "iid" else [self.data_slot]
+        return [self._stream_of(StreamPlan(self.seed, slot, self.num_data_slots)) for slot in slots]
 
     def _owned(self, shards: Sequence[Shard], plan: StreamPlan) -> dict[int, np.ndarray] | None:
         if self.split.name == "iid":

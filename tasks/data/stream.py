@@ -1,8 +1,8 @@
 """An endless stream of training batches whose order is a pure function of its plan and position.
 
-What belongs to a data slot (and to a rank inside it) never changes: slots stay disjoint whatever
-epoch, speed or seed each has. Only order is shuffled: shards per epoch, samples per shard. An epoch
-is a slot's own: slots need not have equally many samples.
+A data slot has whole shards, or by a non-IID split some samples of each. Only their order is
+shuffled: shards per epoch, samples per shard. In a run these are the parts of each pass that the
+syncer deals (`DealtShards`), so a fast learner also reads what a slow one has left.
 Neither RANK/WORLD_SIZE, the global random state nor the number of loader processes matters.
 """
 
@@ -15,9 +15,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from torch.utils.data import IterableDataset, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from dd_lightning.errors import SettingError
+from dd_lightning.learner.data.dealt import Dealt, deck_of
+from dd_lightning.learner.data.watched import watch
+from dd_lightning.protocol.data.leases import Draw
 
 from .shards import Shard, read_shard
 
@@ -116,6 +119,7 @@ class ShardStream(IterableDataset):
         if owned is None:
             owned = {i: np.arange(shards[i].samples) for i in plan.owned(len(shards))}
         self.owned = owned
+        self._loaded: tuple[int, Sequence[Any]] = (-1, [])
         self.samples_per_epoch = sum(len(places) for places in owned.values())
 
     def positions(self, start: int) -> Iterator[tuple[int, int]]:
@@ -131,18 +135,84 @@ class ShardStream(IterableDataset):
                     yield shard, int(places[place])
                 skip = 0
 
+    def sample(self, shard: int, index: int) -> Any:
+        """One sample. Its shard is kept until another one is needed."""
+        if self._loaded[0] != shard:
+            self._loaded = (shard, self.read(self.folder / self.shards[shard].file))
+        return self._loaded[1][index]
+
+    def batches(self) -> Iterator[list[tuple[int, int]]]:
+        """The positions of each batch from `start` on."""
+        positions = self.positions(self.start)
+        while True:
+            yield list(itertools.islice(positions, self.batch_size))
+
     def __iter__(self) -> Iterator[Any]:
         process = get_worker_info()  # torch's name for a loader process
         turn, turns = (process.id, process.num_workers) if process else (0, 1)
-        positions = self.positions(self.start)
-        loaded: tuple[int, Sequence[Any]] = (-1, [])
-        for number in itertools.count():
-            batch = []
-            for shard, sample in itertools.islice(positions, self.batch_size):
-                if number % turns != turn:
-                    continue
-                if loaded[0] != shard:
-                    loaded = (shard, self.read(self.folder / self.shards[shard].file))
-                batch.append(loaded[1][sample])
-            if batch:
-                yield self.collate(batch)
+        for batch in itertools.islice(self.batches(), turn, None, turns):
+            yield self.collate([self.sample(*position) for position in batch])
+
+
+class ShardLoader(DataLoader):
+    """Loads a `ShardStream`. A learner reads `dealt` instead.
+
+    Args:
+        parts: returns the streams of the data slots that share their data, as of a single rank.
+    """
+
+    def __init__(
+        self, stream: ShardStream, parts: Callable[[], list[ShardStream]], num_workers: int
+    ) -> None:
+        super().__init__(stream, batch_size=None, num_workers=num_workers)
+        self._parts = parts
+
+    def dealt(self, _: object) -> DataLoader:
+        """Return a loader of the samples that the syncer deals."""
+        stream = self.dataset
+        loader = DataLoader(
+            _Samples(stream),
+            batch_sampler=_Batches(stream),
+            collate_fn=stream.collate,
+            num_workers=self.num_workers,
+        )
+        watch(loader, DealtShards(stream, self._parts(), self.num_workers))
+        return loader
+
+
+@dataclass
+class _Samples:
+    """A stream's samples as a data set."""
+
+    stream: ShardStream
+
+    def __getitem__(self, position: tuple[int, int]) -> Any:
+        return self.stream.sample(*position)
+
+
+@dataclass
+class _Batches:
+    """A stream's batches as a batch sampler."""
+
+    stream: ShardStream
+
+    def __iter__(self) -> Iterator[list[tuple[int, int]]]:
+        return self.stream.batches()
+
+
+class DealtShards(Dealt):
+    """Reads the streams of data slots as the parts of a deck."""
+
+    def __init__(self, own: ShardStream, parts: list[ShardStream], num_workers: int) -> None:
+        plan = own.plan
+        super().__init__(own.batch_size, plan.rank, plan.num_ranks)
+        self._parts = parts
+        seen = [(part.plan, *part.owned) for part in parts], [shard.sha256 for shard in own.shards]
+        sizes = tuple(part.samples_per_epoch for part in parts)
+        self.draws = [Draw(deck_of(seen, sizes, False, "samples"), plan.data_slot, self.step)]
+        self.draws[0].prefetch = (2 * num_workers + 1) * self.step
+
+    def keys(self, number: int, part: int, places: range) -> list[Any]:
+        stream = self._parts[part]
+        positions = stream.positions(number * stream.samples_per_epoch + places.start)
+        return list(itertools.islice(positions, len(places)))

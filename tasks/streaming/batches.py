@@ -21,6 +21,7 @@ from dd_lightning.tasks.data.records import (
 from dd_lightning.tasks.data.stream import StreamPlan
 
 from .feeds import Feed, Mixture
+from .pieces import DealtStream, Route
 from .shares import Source
 from .stream import MIXTURE_LANES, Mixing, RecordStream
 
@@ -74,6 +75,7 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
         self._mixing = mixing
         self._window = window
         self._max_skipped = max_skipped
+        self.routes: dict[str, Route] = {}  # by the identity of each source that is dealt
         self.start = 0  # batches before the first
         self.states: dict[int, dict[str, Any]] = {}  # by reader, from some batch before `start`
 
@@ -121,17 +123,15 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
         for source in ingredient.sources:
             # slots first: they stay disjoint whatever ranks and loader processes each learner has
             part = source.share(source.part, plan.data_slot, plan.num_data_slots)
-            part = source.share(part, plan.rank, plan.num_ranks)
-            part = source.share(part, reader, readers)
-            stream = RecordStream(
-                source,
-                part,
-                ingredient.formats,
-                plan.seed,
-                self._window,
-                self._mixing._replace(lanes=lanes),
-                source.held_out,
-            )
+            own = [(plan.rank, plan.num_ranks), (reader, readers)]
+            for index, count in own:
+                part = source.share(part, index, count)
+            mixing = self._mixing._replace(lanes=lanes)
+            settings = (ingredient.formats, plan.seed, self._window, mixing, source.held_out)
+            if route := self.routes.get(source.identity):
+                stream: RecordStream = DealtStream(route, own, source, part, *settings)
+            else:
+                stream = RecordStream(source, part, *settings)
             inspector = Inspector(source.name, len(stream.files), Account(), self._max_skipped)
             feeds.append(ingredient.make_feed(stream, inspector, None))
         return Mixture(feeds)

@@ -15,10 +15,13 @@ from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
+import torch
 from torch.utils.data import DataLoader
 
 from dd_lightning.errors import SettingError
 from dd_lightning.host.cores import cores_of_rank
+from dd_lightning.learner.data.sharding import DataSlot
+from dd_lightning.learner.data.watched import watch
 from dd_lightning.records.data_account import ACCOUNT, Account
 from dd_lightning.settings.encodings import UTF8
 from dd_lightning.stored.data_position import migrate_position
@@ -30,6 +33,7 @@ from dd_lightning.tasks.group_losses import in_named_set
 
 from .batches import Batches, Ingredient, Receipt, Recipe
 from .feeds import Feed, Mixture, check_records
+from .pieces import DealtPieces
 from .position import DataPosition, Reading
 from .prepare import AUTO, MIXED, SEQUENTIAL, check_settings, whole_number
 from .shares import Source
@@ -57,20 +61,33 @@ class _Loader(DataLoader[Any]):
         )
         self._batches = batches
         self._data = data
+        self._pieces: DealtPieces | None = None
+
+    def dealt(self, slot: DataSlot) -> _Loader:
+        """Read the pieces that the syncer deals, and no longer one fixed share."""
+        self._pieces = self._data.dealt_pieces(is_alone=slot.learners == 1)
+        watch(self, self._pieces)
+        return self
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
         self._data.begin()
-        return self._through_changes()
+        return self._along_routes(self._deliveries())
 
-    def _through_changes(self) -> Iterator[Any]:
-        """After each change, the readers begin anew behind the last batch that they have given."""
+    def _deliveries(self) -> Iterator[Any]:
+        """Start the readers behind the last batch that they have given."""
+        self._batches.start, self._batches.states = self._data.after_receipts()
+        self._batches.routes = {} if self._pieces is None else self._pieces.routes()
+        return DataLoader.__iter__(self)
+
+    def _along_routes(self, deliveries: Iterator[Any]) -> Iterator[Any]:
+        """Yield the batches. When the routes change, the readers begin anew with those."""
+        changes = self._pieces.changes if self._pieces else 0
         while True:
-            changes = self._data.changes
-            self._data.instruct(self._batches)
-            for delivery in DataLoader.__iter__(self):
-                yield self._data.receive(delivery)
-                if self._data.changes != changes:
-                    break
+            yield self._data.receive(next(deliveries))
+            if self._pieces is not None and self._pieces.changes != changes:
+                changes = self._pieces.changes
+                with torch.random.fork_rng(devices=[]):  # a replay knows its routes at once
+                    deliveries = self._deliveries()
 
 
 def _same(batch: Any) -> Any:
@@ -94,7 +111,7 @@ class StreamDataModule(pl.LightningDataModule):
         num_workers: loader processes of a rank. "auto": none on a CPU; on a GPU `auto_workers`, or
             as many as the rank has CPUs to spare.
         seed: the seed of the data order. It does not affect which data is held out.
-        data_slot, num_data_slots: this learner's fixed, disjoint share of `train`.
+        data_slot, num_data_slots: this learner's own share of `train`.
         validation_samples: the most samples to validate on, or None for all. Every learner gets the
             same samples.
         shuffle_buffer: documents or images that are shuffled together.
@@ -144,7 +161,6 @@ class StreamDataModule(pl.LightningDataModule):
         self.data_slot = data_slot
         self.num_data_slots = num_data_slots
         self._plan()  # refuses a wrong slot before anything starts
-        self.changes = 0  # to what the readers are to read
         self.listed = Account()  # what listing the files has found
         self._read = TrainingAccount()
         self._position = DataPosition()
@@ -339,9 +355,17 @@ class StreamDataModule(pl.LightningDataModule):
             self._read.restore(self._account_file())
         self._position.receipts.clear()  # of batches that were fetched ahead and never trained on
 
-    def instruct(self, batches: Batches) -> None:
-        """Tell the readers where they go on."""
-        batches.start, batches.states = self._position.after_receipts()
+    def after_receipts(self) -> tuple[int, dict[int, dict[str, Any]]]:
+        """Return the number of batches that the readers have given, and their states then."""
+        return self._position.after_receipts()
+
+    def dealt_pieces(self, is_alone: bool) -> DealtPieces:
+        """Return the reading by which a learner has its sources dealt."""
+        self.begin()
+        sources = [*self.sources.train, *self.further_sources]
+        return DealtPieces(
+            sources, lambda: self.after_receipts()[1], self.data_slot, self.num_data_slots, is_alone
+        )
 
     def receive(self, delivery: tuple[Any, Receipt]) -> Any:
         """Keep a delivery's receipt and return its batch.

@@ -186,10 +186,13 @@ class Feed:
         self._position = item.position._replace(taken=item.position.taken + 1)
         self.progress = item.progress
         self._span = item.span
-        is_good = self.inspector.accept(item.record, loaded, item.position.epoch == 0)
+        is_first_pass = item.position.epoch < self.stream.pieces
+        is_good = self.inspector.accept(item.record, loaded, is_first_pass)
         if is_good or self._good_at is None:
             self._good_at = item.progress
-        elif item.progress > self._good_at + 2:  # two epochs without a good record
+        elif (
+            item.progress > self._good_at + 2 * self.stream.pieces
+        ):  # two epochs without a good record
             raise self.inspector.nothing_read()
         return is_good
 
@@ -216,6 +219,7 @@ class Mixture:
         return {
             feed.stream.source.identity: feed.state()
             | {"origin": self._origins[feed], "weight": feed.stream.source.weight}
+            | {"pieces": feed.stream.pieces}
             for feed in self.feeds
         }
 
@@ -223,7 +227,8 @@ class Mixture:
         """Let each source go on at its place. New weights hold from here on."""
         origins = {}
         for feed in self.feeds:
-            if state := states.get(feed.stream.source.identity):
+            state = states.get(feed.stream.source.identity)
+            if state and state["pieces"] == feed.stream.pieces:
                 feed.restore(state)
                 if (state["weight"], state["drawn"]) == (feed.stream.source.weight, feed.drawn):
                     origins[feed] = state["origin"]

@@ -125,7 +125,7 @@ class ImageFeed(Feed):
         elif len(example.captions) > 1:
             cuts = ["several captions: each epoch takes one"]
         # An image with several captions gets the next one in each epoch.
-        epoch = item.position.epoch
+        epoch = item.position.epoch // self.stream.pieces
         caption = example.captions[epoch % len(example.captions)] if example.captions else ""
         encode = self._encode_caption
         encoded = encode(caption) if encode and caption and tokens is None else None

@@ -105,6 +105,8 @@ class RecordStream:
         held_out: selects either the training or the held-out rows. None reads all rows.
     """
 
+    pieces = 1  # values of `Position.epoch` in one pass over the reader's share
+
     def __init__(
         self,
         source: Source,

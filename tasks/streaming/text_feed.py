@@ -255,7 +255,7 @@ class TextFeed(Feed):
         account = self.inspector.account
         name = item.record.name
         account.read["documents"] += 1 if isinstance(loaded.content, str) else 0
-        if item.position.epoch:  # Cuts and unknown tokens are counted in the first epoch only.
+        if item.position.epoch >= self.stream.pieces:  # Only the first pass counts cuts.
             return True
         for reason in cuts:
             account.note("cut", reason, name)

@@ -132,7 +132,7 @@ def fit(module, learner, *callbacks, folder=None, resumes=False):
     files = [ModelCheckpoint(save_last=True, every_n_train_steps=EVERY)] if folder else []
     trainer = pl.Trainer(
         **QUIET | {"enable_checkpointing": folder is not None},
-        strategy=DecoupledDiLoCoStrategy(ADDRESS, learner=learner),
+        strategy=DecoupledDiLoCoStrategy(ADDRESS, learner=learner, data="none"),
         max_steps=-1,
         callbacks=[*files, *callbacks],
         default_root_dir=folder,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import threading
 
@@ -196,13 +197,17 @@ def test_a_second_learner_in_the_same_folder_gets_its_own(syncer, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:.*IterableDataset.*")
-def test_an_endless_stream_without_a_position_is_warned_of(syncer, tmp_path):
+def test_an_endless_stream_without_a_position_reads_its_way_back(syncer, tmp_path):
     stream = DataLoader(Endless(), batch_size=None)
     syncer(config())
     trainer(10, tmp_path).fit(Regression(), stream)
-    running = syncer(config())
-    trainer(12, tmp_path).fit(Regression(), stream, ckpt_path="last")
-    assert [row for row in running.events("warning") if "begins again" in row["text"]]
+    syncer(config())
+    seen = []
+    note = pl.callbacks.LambdaCallback(on_train_batch_start=lambda *given: seen.append(given[2]))
+    resumed = trainer(12, tmp_path)
+    resumed.callbacks.append(note)
+    resumed.fit(Regression(), DataLoader(Endless(), batch_size=None), ckpt_path="last")
+    torch.testing.assert_close(seen, list(itertools.islice(Endless(), 10, 12)))
 
 
 def test_a_newer_syncer_gives_the_parameters_and_the_file_the_rest(syncer, tmp_path):

@@ -351,5 +351,5 @@ def test_shards_are_disjoint_and_orders_differ(syncer):
     run("shard")
     assert sorted(seen["shard", 0] + seen["shard", 1]) == everything
     run("seed")
-    assert sorted(seen["seed", 0]) == sorted(seen["seed", 1]) == everything
+    assert sorted(seen["seed", 0] + seen["seed", 1]) == sorted(2 * everything)
     assert seen["seed", 0] != seen["seed", 1]

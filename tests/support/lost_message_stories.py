@@ -3,10 +3,13 @@
 import base64
 from types import SimpleNamespace
 
+import msgspec
 from msgspec.structs import replace
 
 from dd_lightning.protocol import messages as msg
 from dd_lightning.protocol.actions import SendFragment
+from dd_lightning.protocol.data.hands import Deck
+from dd_lightning.protocol.data.leases import Draw
 from dd_lightning.protocol.data.slot_link import SlotLink
 from dd_lightning.protocol.delivery.last_download import DownloadingLink
 from dd_lightning.protocol.learner_link import Deliver, SendToSyncer
@@ -135,6 +138,30 @@ def a_learner_is_told_its_slot(fault, _):
     link = SlotLink(msg.Join("0", "a", 0, asks_slot=True), now=0.0)
     link.connected(0.0)
     assert [one.index for one in talk(ScriptedCore(1), link, fault, 9)] == [0]
+
+
+@story("Holding", "Lease", is_quick=True)
+def a_learner_is_dealt_places_again_and_again(fault, _):
+    core = ScriptedCore(1).started("0")
+    draw = Draw(Deck("data", (1000,)), 0, 1)
+    for second in range(200):
+        holding = draw.due(float(second), 0.0)
+        if holding is not None and arrives(fault, holding):
+            core.receive("0", msgspec.structs.replace(holding, generation=1))
+            for lease in core.sent("0", msg.Lease)[-1:]:
+                if draw.is_answer(lease) and arrives(fault, lease):
+                    draw.take(lease)
+        assert draw.places(second, second + 1) == [(second, second + 1)]
+    assert core.core.run.dealer.cursors["data"].dealt.ranges[0][1] > 150
+
+
+@story("DataVerdict", is_quick=True)
+def a_question_that_is_repeated_gets_the_same_verdict(fault, _):
+    core = ScriptedCore(1).started("0")
+    for _ in range(2):
+        core.receive("0", msg.DataSummary(1, asks=True, first_batch="digest"))
+    verdicts = [verdict for verdict in core.sent("0", msg.DataVerdict) if arrives(fault, verdict)]
+    assert verdicts == [msg.DataVerdict(1)]
 
 
 @story("FragmentWanted", is_quick=True)

@@ -51,7 +51,8 @@ class Script:
     def samples(self):
         parts = 2 if self.data == "shard" else 1
         count = EPOCH_STEPS * self.accumulated * BATCH_SIZE * self.ranks * parts
-        return [{"ids": torch.tensor(index)} for index in range(count)]
+        first = 0 if os.environ["DD_LEARNER"] == "tokyo" else count  # another site has its own
+        return [{"ids": torch.tensor(first + index)} for index in range(count)]
 
     def loader(self, **options):
         options = options or {"shuffle": True}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.learner import checkpoints
 from dd_lightning.protocol import messages as msg
 from dd_lightning.protocol.accounts import DataPositions
 from dd_lightning.protocol.learner_core import JoinState
@@ -103,26 +102,6 @@ def test_reports_and_joins_say_how_much_was_drawn() -> None:
         link.report(state, 0.0)
         link.connected(1.0)
         assert link.take()[0].message.data_position == position
-
-
-class Skips:
-    at: int | None = None
-
-    def skip_to(self, batches: int) -> None:
-        self.at = batches
-
-
-@pytest.mark.parametrize(("own", "known", "at"), [(0, 0, None), (5, 9, 9), (9, 5, 9)])
-def test_a_datamodule_is_told_where_to_begin(own, known, at) -> None:
-    data = Skips()
-    assert checkpoints.position_of(data, own, known) == (at or 0)
-    assert data.at == at
-
-
-@pytest.mark.parametrize("datamodule", [None, object()])
-def test_without_skip_to_the_position_is_the_checkpoints(datamodule) -> None:
-    assert checkpoints.position_of(datamodule, 9, 9) == 9
-    assert checkpoints.position_of(datamodule, 5, 9) == 5
 
 
 @pytest.mark.parametrize(("size", "told"), [(8, 40), (4, 80), (800, 1), (3, 107), (0, 40)])

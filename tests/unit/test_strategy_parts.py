@@ -21,7 +21,6 @@ from torch import nn
 from dd_lightning.learner import comm
 from dd_lightning.learner.comm import CommThread
 from dd_lightning.learner.counting import StepClock, StepCounter, TokenCounter
-from dd_lightning.learner.data.samplers import sampler_kwargs
 from dd_lightning.learner.options import identify
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.learner.values import ModelValues
@@ -149,19 +148,6 @@ def test_seconds_stepping_leave_out_pauses_and_waits_only():
     clock.leave_out(22.5)
     assert clock.end(30.0) == 0.5
     assert clock.seconds_stepping == 7.5
-
-
-def test_sampler_kwargs():
-    inner = {"num_replicas": 2, "rank": 1}
-    options = {"training": True, "slots": 3, "seed": 5}
-    assert sampler_kwargs(inner, "none", slot=1, **options) == inner
-    assert sampler_kwargs(inner, "shard", slot=2, **options | {"training": False}) == inner
-    shards = [sampler_kwargs(inner, "shard", slot=slot, **options) for slot in range(3)]
-    assert [(s["num_replicas"], s["rank"]) for s in shards] == [(6, 3), (6, 4), (6, 5)]
-    assert {s["seed"] for s in shards} == {5}
-    seeds = [sampler_kwargs(inner, "seed", slot=slot, **options) for slot in range(3)]
-    assert len({s["seed"] for s in seeds}) == 3
-    assert {(s["num_replicas"], s["rank"]) for s in seeds} == {(2, 1)}
 
 
 class Model(nn.Module):
@@ -398,7 +384,7 @@ def test_a_wrong_address_is_refused(address):
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"data": "both"}, "seed | shard | none"),
+        ({"data": "both"}, "shard | seed | none"),
         ({"connect_timeout": 0}, "connect_timeout"),
         ({"key": "/nonexistent"}, "the file /nonexistent cannot be read"),
         ({"learner": ""}, "1 to 200 printable"),

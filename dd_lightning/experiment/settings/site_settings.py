@@ -220,8 +220,8 @@ def sites_of(values: Mapping[str, Any]) -> dict[str, Site]:
 def shares_of(values: Mapping[str, Any]) -> dict[str, Share]:
     """Return each site's share of its data set.
 
-    Adding a site changes no other share. The new site gets a part of the run's files that
-    `algorithm.max_learners` has reserved, or else reads all of its files.
+    Adding a site changes no other share. Unless `algorithm.max_learners` has reserved a part for
+    the new site, it helps with that of a planned one, or reads all of files that none has.
     """
     planned = values["learners"]
     slots = values["algorithm"].get("max_learners") or planned
@@ -230,7 +230,8 @@ def shares_of(values: Mapping[str, Any]) -> dict[str, Share]:
     shares = {}
     for slot, (name, dataset) in enumerate(datasets.items()):
         same = [number for number, other in enumerate(of_slots) if other == dataset]
-        index, count = (same.index(slot), len(same)) if slot in same else (0, 1)
+        count = max(1, len(same))
+        index = same.index(slot) if slot in same else slot % count
         wanted = slot if slot < slots else None
         shares[name] = Share(dataset=dataset, index=index, count=count, slot=wanted)
     return shares

@@ -50,7 +50,7 @@ def steps_of_epochs(values: Mapping[str, Any]) -> int:
     trainer = own_trainer(
         pl.Trainer,
         accelerator="cpu",
-        strategy=_FirstPart(experiment.num_data_slots if is_divided else 1),
+        strategy=_FirstPart(experiment.learners if is_divided else 1),
         max_epochs=settings["max_epochs"],
         limit_train_batches=settings.get("limit_train_batches"),
         accumulate_grad_batches=settings.get("accumulate_grad_batches", 1),

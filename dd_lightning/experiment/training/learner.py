@@ -147,7 +147,6 @@ def train(
         inner=inner_of(experiment.learner.name, module, ranks["devices"] * nodes, nodes),
         data="none" if takes_slots(values) else division,
         connect_timeout=max(experiment.syncer.timeouts.connect, experiment.launcher.queue_s),
-        own_order=False if reads_all else "auto",  # no other learner reads this site's files
         own_randomness=experiment.learner.own_randomness,
         data_slot=slot,
         validate_global=experiment.learner.validate_global,

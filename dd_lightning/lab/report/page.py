@@ -24,6 +24,7 @@ from dd_lightning.experiment.settings.phases import phases_of
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.report.figures import write_figures
 from dd_lightning.lab.report.style import for_page
+from dd_lightning.records.data_account import reading_lines
 from dd_lightning.records.overview import link_in_words
 from dd_lightning.records.points import site_of
 from dd_lightning.records.quality import (
@@ -303,7 +304,14 @@ def render_run(
     digest = summary["parameters_sha256"] or "none"
     parts = [
         {"title": "More numbers", "numbers": dict(numbers[MOST_TILES:])},
-        _list("Data", (summary.get("data") or {}).get("lines", ()), 100),
+        _list(
+            "Data",
+            [
+                *(summary.get("data") or {}).get("lines", ()),
+                *reading_lines(summary.get("data_sets", ())),
+            ],
+            100,
+        ),
         {"title": "Learners", "rows": work, "note": _about_other_learners(summary)},
         {"title": "Steps and connections", "rows": links} if links else {},
         _list("Faults and what followed", [one.text for one in series.faults.list()], 200),

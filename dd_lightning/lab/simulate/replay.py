@@ -42,9 +42,13 @@ from dd_lightning.protocol.messages import (
     Closed,
     Contributed,
     Contribution,
+    DataSummary,
+    DataVerdict,
     FinishNow,
     Fragment,
+    Holding,
     Initial,
+    Lease,
     Message,
     Released,
     RoundKey,
@@ -131,6 +135,8 @@ class ReplayComm(Comm):
             self._take(arguments[0])
         elif name == "say" and isinstance(arguments[0], Applied):
             self._check_apply(arguments[0])
+        elif name == "say" and isinstance(arguments[0], Holding | DataSummary):
+            self._answer(arguments[0])
         elif name == "report":
             self._life.come_to(arguments[0].step)
         elif name == "describe":
@@ -171,6 +177,16 @@ class ReplayComm(Comm):
         if self._applies and self._applies[0].step <= self._life.step:
             raise self._misapplied(self._applies[0], "in the event log, but is not merged by then")
         self._coming, self._idle = self._life.step + 1, 0
+
+    def _answer(self, question: Holding | DataSummary) -> None:
+        """Deal at once all that this life was dealt. A log without hands is of fixed parts."""
+        if isinstance(question, DataSummary):
+            self._closed += [DataVerdict(0)] * question.asks
+        elif question.is_opening:
+            own = question.hand.copy()
+            own.train_to(own.trained or question.assumed)
+            hand = self._script.hands.get(question.deck.name, own)
+            self._closed.append(Lease(0, question.deck.name, question.number, hand, [], 0))
 
     def _take(self, contribution: Contribution) -> None:
         header = contribution.header

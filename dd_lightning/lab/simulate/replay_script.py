@@ -13,7 +13,10 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any
 
+from msgspec import convert
+
 from dd_lightning.errors import SettingError
+from dd_lightning.protocol.data.hands import Hand
 from dd_lightning.protocol.messages import Clock, RoundKey, Version
 from dd_lightning.records.tape import Event
 from dd_lightning.stored.settings import migrate_settings
@@ -75,6 +78,7 @@ class LifeScript:
     last_step: int | None = None  # None: it did not finish
     told_to_finish_at: int | None = None  # step; None where it did all its steps
     clocks: dict[Clock, int] = field(default_factory=dict)  # from which step on it followed each
+    hands: dict[str, Hand] = field(default_factory=dict)  # all that it was dealt, by the deck
     reloads: dict[int, list[TapedApply]] = field(default_factory=dict)  # all of Θ, by step
     poisons: list[Event] = field(default_factory=list)  # faults of a chaos plan
     rounded: set[tuple[int, Version]] = field(default_factory=set)  # fragments that came in 8 bits
@@ -285,6 +289,13 @@ class Script:
 
     def _on_clock(self, event: Event) -> None:
         self._life(event).clocks[Clock(**event["clock"])] = event["step"]
+
+    def _on_hand(self, event: Event) -> None:
+        later = convert(event["hand"], Hand)
+        hand = self._life(event).hands.setdefault(event["deck"], later)
+        if hand is not later:
+            hand.places(hand.first, later.first)
+            hand.follow(later, later.first)
 
     def _on_reload(self, event: Event) -> None:
         life, fragment, version = self._life(event), event["fragment"], tuple(event["version"])

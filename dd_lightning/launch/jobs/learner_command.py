@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import zlib
 from pathlib import Path
 
 from dd_lightning.experiment.settings.experiment import Experiment
-from dd_lightning.scheduler import RUN_CONFIG
+from dd_lightning.scheduler import RUN_CONFIG, SEED
 from dd_lightning.supervision.forks import PYTHON
 
 
@@ -22,7 +23,9 @@ def learner_command(
         return [*PYTHON, "-m", "dd_lightning.experiment.training.learner", str(config), *flags], {}
     script = experiment.task["script"]
     arguments = experiment.task.get("arguments", ())
-    return [*PYTHON, script, *map(str, arguments)], {RUN_CONFIG: str(config.absolute())}
+    seed = zlib.crc32(f"seed {experiment.seed}".encode())  # unlike those that scripts set
+    command = [*PYTHON, "-m", "dd_lightning.launch.jobs.seeded", script, *map(str, arguments)]
+    return command, {RUN_CONFIG: str(config.absolute()), SEED: str(seed)}
 
 
 def learner_identity(syncer: str, learner: str, key: Path | None) -> dict[str, str]:

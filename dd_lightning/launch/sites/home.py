@@ -25,7 +25,6 @@ from dd_lightning.experiment.settings.site_settings import (
     SITES,
     Site,
     read_site,
-    shares_of,
     sites_of,
     with_ranks,
 )
@@ -296,7 +295,6 @@ def _add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
     if name in entries:
         raise SettingError(f"the run has a site {name} already, with {site_path(run, name)}.")
     check_site(values, name, site)
-    others = shares_of(values).values()
     entries[name] = with_ranks(entry, values)
     key = key_file(run / KEYS, LEARNER, name)  # an attempt that was killed may have made it
     if not (key.exists() and load_dial_keys(key).public in read_allowed(run / KEYS / ALLOWED_FILE)):
@@ -308,9 +306,4 @@ def _add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
     share = file.share
     if share.slot is None and values["algorithm"].get("max_learners"):
         lines += ["warning: algorithm.max_learners is reached, so it is let in once a site is gone"]
-    if share.count == 1 and any(other.dataset == share.dataset for other in others):
-        lines += [
-            "warning: other sites read the same data. Give it files of its own, or begin a run "
-            "with algorithm.max_learners, which keeps a part for sites that come later"
-        ]
     return lines

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -61,12 +61,6 @@ class DrawnSamples:
         if is_full or self._batches >= MOST_BATCHES:
             self.is_over = True
             self._sums.clear()
-
-
-def sketch_indices(indices: Sequence[int]) -> tuple[int, ...]:
-    """Return the smallest 32-bit keys of a sampler's indices."""
-    keys = (np.array(indices, dtype=np.int64).view(np.uint64) * GOLDEN) >> np.uint64(32)
-    return tuple(np.unique(keys)[:KEYS].tolist())
 
 
 def _checksums(tensor: Tensor) -> Tensor:

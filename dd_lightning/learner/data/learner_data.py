@@ -1,28 +1,41 @@
-"""A learner's data: its random streams, the order of its loaders, and what it reports of them."""
+"""A learner's data: its random streams, its loaders and their leases, and what it reports."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import json
+import zlib
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from torch.utils.data import SequentialSampler
+import torch
 
+from dd_lightning.errors import SettingError
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.checks.guard import guarded
+from dd_lightning.learner.data import watched
+from dd_lightning.learner.data.dealt import DealtLoader
+from dd_lightning.learner.data.orders import generators_of
+from dd_lightning.learner.data.passes import Reading
 from dd_lightning.learner.data.position import DataPosition, Restart
-from dd_lightning.learner.data.randomness import RandomStreams, has_own_seed
+from dd_lightning.learner.data.randomness import RandomStreams
 from dd_lightning.learner.data.report import DataReport
-from dd_lightning.learner.data.sharding import DataSlot, is_shard, shuffles
-from dd_lightning.learner.data.watched import can_watch
-from dd_lightning.learner.loaders import length_of
-from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.messages import Message, Remark
+from dd_lightning.learner.data.sharding import DataSlot, is_shard
+from dd_lightning.learner.exchange.joining import Session
+from dd_lightning.learner.group import Group
+from dd_lightning.learner.loaders import length_of, parts_of
+from dd_lightning.protocol.data.hands import Deck
+from dd_lightning.protocol.data.leases import Draw
+from dd_lightning.protocol.messages import BY_STEPS, DataVerdict, Lease, Message, Remark
 from dd_lightning.stored.learner_state import LACKS_PLACE
 
-COUNT_NOT_MOVED = (
-    "its loader goes on at batch {batch}, which `enumerate` counts as 0. If the loop looks data up "
-    "by that number, give the learner a `skip_to` that does nothing"
+MOST_DRAWS = 256  # beyond which the one that was opened first is forgotten
+SEEDS_APART = 1_000_003  # more than a run has passes
+DATA_BEGINS_ANEW = (
+    "after a restart, its data begins again at the first batch, unless your own code restores "
+    "its place. Only a `DataLoader` or an `IterableDataset` goes on by itself (in a plain loop, "
+    "after `learner.prepare`). Give the LightningDataModule `skip_to(batches)`, or other loops "
+    "`skip_to=`."
 )
 
 
@@ -32,119 +45,272 @@ class Earlier(NamedTuple):
     Attributes:
         has_ended: that training was another process's. This one still has its own loaders.
         restored: the learner's part of its checkpoint.
-        loader: `DataPosition.state()` of that checkpoint.
-        steps: its own steps in that checkpoint, and the run's step at which it goes on.
-        counts_alone: the loop steps a scheduler, and ends by a count that only it knows. Batches
-            that were skipped behind its checkpoint would shift the one against the other.
+        notes: `LearnerData.state()` of that checkpoint.
     """
 
     has_ended: bool
     has_checkpoint: bool
     restored: Mapping[str, Any]
-    loader: Mapping[str, Any]
-    steps: tuple[int, int]
-    counts_alone: bool = False
+    notes: Mapping[str, Any]
 
 
 class LearnerData:
-    """What one `Learner` knows of the data on which its loop trains."""
+    """What one `Learner` knows of the data on which its loop trains.
 
-    def __init__(self, adapter: Adapter, is_plain_loop: bool) -> None:
+    Attributes:
+        prepared: the readings of the loaders that a script's own loop has prepared.
+        is_by_epochs: a schedule of the training counts epochs, although its end does not.
+    """
+
+    def __init__(self, adapter: Adapter) -> None:
         self._adapter = adapter
-        self._is_plain_loop = is_plain_loop
         self.streams = RandomStreams()
         self.report = DataReport(adapter)
-        self.has_own_part: bool | None = None  # None: no training loader was seen
-        self.position = DataPosition(adapter.draws_batches, self._inputs)
-        self._has_unwatched_loader = False
+        self.position = DataPosition(adapter.draws_batches)
+        self.prepared: list[Reading] = []
+        self.is_by_epochs = False
+        self._earlier = Earlier(True, False, {}, {})
+        self._draws: dict[str, Draw] = {}  # by the deck's name
+        self._together: list[DealtLoader] = []  # that were taken since the last step
+        self._is_part = False  # the training data, by the data slot
+        self._is_checked = False
         self._is_restarted = False  # it has drawn batches before, and has no `skip_to`
 
-    def _inputs(self) -> int:
-        return self.report.inputs
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy has seen no loader."""
+        return type(self), (self._adapter,)
 
-    def place(self, saved: int, reported: int, earlier: Earlier) -> int:
-        """Return the position from which the data counts. Call it once `streams` are set.
-
-        Args:
-            saved: the position in the learner's checkpoint, or 0.
-            reported: the furthest position that the syncer has heard of.
-        """
+    def place(self, session: Session, earlier: Earlier) -> None:
+        """Set the position from which the data counts. Call it once `streams` are set."""
+        assert session.welcome is not None  # it is open
         options = self._adapter.options
-        position = checkpoints.position_of(options, saved, reported)
-        has_drawn = bool(saved or reported)
-        self._is_restarted = has_drawn and earlier.has_ended and not checkpoints.can_skip(options)
-        restored = earlier.restored
+        saved = session.data_position
+        known = max(saved, session.welcome.data_position)
+        if options.skip_to is not None and known:
+            options.skip_to(known)
+        self._earlier = earlier
+        self._is_restarted = bool(known) and earlier.has_ended and options.skip_to is None
         restart = None
         if self._is_restarted:
-            stays_at_checkpoint = earlier.counts_alone and earlier.has_checkpoint
             restart = Restart(
                 saved=saved,
-                position=saved if stays_at_checkpoint else max(saved, reported),
-                has_checkpoint=earlier.has_checkpoint,
-                has_random_states="rng" in restored,
-                is_in_todays_batches=bool(options.batch_size and restored.get("batch_size")),
-                mark=restored.get(checkpoints.ORDER),
+                position=known,
+                is_in_todays_batches=bool(
+                    options.batch_size and earlier.restored.get("batch_size")
+                ),
+                mark=earlier.restored.get(checkpoints.ORDER),
                 restore_first_process=self.streams.restore_first_process,
-                steps=earlier.steps,
             )
-        self.position.begin(position, earlier.loader, restart)
-        if LACKS_PLACE in restored or (self._adapter.restores_data and earlier.has_checkpoint):
+        self.position.begin(known, earlier.notes.get("loader", {}), restart)
+        is_restored = self._adapter.restores_data and earlier.has_checkpoint
+        if is_restored or LACKS_PLACE in earlier.restored:
             self.position.leave_to_script()
-        return position
+        session.data_position = known
+        session.draws = self._draws
 
-    def take_loader(self, loader: Any, slot: DataSlot, learners: int, ranks: int) -> None:
-        """Record a loader, and under `data="seed"` give it an order of this learner's own."""
-        mode = self._adapter.options.data
+    def state(self) -> dict[str, Any]:
+        """Return plain values for the learner's checkpoint."""
+        draws = {name: draw.state() for name, draw in self._draws.items()}
+        return {"loader": self.position.state(), "draws": self._saved_draws | draws}
+
+    @property
+    def _saved_draws(self) -> dict[str, Any]:
+        saved = dict(self._earlier.notes.get("draws", {}))
+        return dict([*saved.items()][-MOST_DRAWS:])
+
+    # ------------------------------------------------------------------ loaders
+
+    def take(self, loader: Any, slot: DataSlot, session: Session, group: Group | None) -> None:
+        """Let a loader of `for_training` take part in the run. All ranks call it."""
         self.streams.make_own()
-        if not checkpoints.can_skip(self._adapter.options):
-            guarded("the samplers of the loader", None, self.position.take, loader, ranks)
-            if can_watch(loader):
-                self.streams.salt_loaders_at(self.position.loader.salted_at)
-            else:
-                self._has_unwatched_loader = True
-        if length_of(loader) > length_of(self.report.training):  # others are for validation
-            self.report.training = loader
-        self.has_own_part = self.has_own_part or guarded("the loader", False, is_shard, loader)
-        if self._is_plain_loop and mode == "shard":
-            self.has_own_part = self.has_own_part or None  # `prepare` may have been forgotten
-        if mode == "seed":
-            arguments = (loader, self.streams, slot, learners, ranks)
-            guarded("the samplers of the loader", None, self.report.order.apply, *arguments)
+        reading = watched.reading_of(loader)
+        if reading is not None and reading.position is self.position:
+            return
+        ranks = 1 if group is None else group.size
+        guarded("the samplers of the loader", None, self.position.take, loader, ranks)
+        self.report.take(loader)
+        self._is_part |= is_shard(loader)
+        if reading is None:
+            return
+        reading.position = self.position
+        self.position.has_watched_loader = True
+        reading.ahead = int(watched.base_of(loader) is not loader)
+        if self._adapter.fetches_ahead and not _is_sized(loader):
+            reading.ahead += 1
+        base = watched.base_of(loader)
+        if self._adapter.options.deals and getattr(base, "generator", None) is not None:
+            self.streams.reseed(base.generator)  # it seeds the augmentation in the workers
+        if isinstance(reading, DealtLoader):
+            reading.draws = [self._draw_of(reading, base, slot, session, group)]
+        assumed = reading.assumed(0 if self.position.reading else self.position.position)
+        opened = zip(reading.draws, assumed, strict=True)
+        reading.draws = [self._open(draw, count, session, group) for draw, count in opened]
+        if not reading.draws and self._keeps_its_place(loader):
+            self.position.leave_to_script()
 
-    def news(self, config: SyncerConfig, is_compared: bool) -> Iterator[Message]:
+    def _keeps_its_place(self, loader: Any) -> bool:
+        parts = list(parts_of(loader))
+        if not self.position.is_trainers:  # a Trainer saves no state of a data set
+            parts.append(getattr(loader, "dataset", None))
+        has_state = any(hasattr(part, "load_state_dict") for part in parts)
+        is_skipping = any(getattr(part, "skip_batches", 0) for part in parts)  # accelerate's
+        return is_skipping or (has_state and self._earlier.has_checkpoint)
+
+    def _draw_of(
+        self,
+        reading: DealtLoader,
+        loader: Any,
+        slot: DataSlot,
+        session: Session,
+        group: Group | None,
+    ) -> Draw:
+        """Return the draw of a script's loader. Loaders that are read side by side share one, so
+        that they stay aligned."""
+        order = reading.order
+        if group is not None and order.ranks == 1:  # ranks that are seeded apart draw apart
+            seeds = [torch.initial_seed(), *(own.initial_seed() for own in generators_of(loader))]
+            rows = group.all_gather([zlib.crc32(json.dumps(seeds).encode())])
+            order.shift_seed(SEEDS_APART * rows.index(rows[group.rank]))
+        shape = (order.size, order.is_random, reading.step)
+        twins = [
+            own
+            for own in self._together
+            if (own.order.size, own.order.is_random, own.step) == shape
+        ]
+        self._together.append(reading)
+        if twins and order.is_random and not (self.position.is_trainers or generators_of(loader)):
+            order.shift_seed(SEEDS_APART**2 * len(twins))
+        # A loop that ends by its epochs reads one part in each, however slow it is.
+        keeps_part = reading.learners > 1 and session.bound != BY_STEPS
+        by_parts = keeps_part or self._adapter.options.data == "shard"
+
+        def look() -> Deck:
+            if twins:
+                return twins[0].draws[0].deck
+            return reading.deck(loader, slot.index, slot.count, by_parts)
+
+        deck = _of_rank_zero(group, look, Deck)
+        order.size = sum(deck.parts)
+        draw = Draw(deck, slot.index, reading.step)
+        draw.prefetch = loader.num_workers * (loader.prefetch_factor or 0) * reading.step
+        return draw
+
+    def _open(self, draw: Draw, assumed: int, session: Session, group: Group | None) -> Draw:
+        """Ask the syncer where this process goes on, unless it reads that deck already."""
+        name = draw.deck.name
+        if name in self._draws:
+            self._draws[name].batch = draw.batch
+            self._draws[name].prefetch = draw.prefetch
+            return self._draws[name]
+        is_own = self._earlier.restored.get("learner") == self._adapter.options.identity.learner
+        if is_own and name in self._saved_draws:
+            draw.restore(self._saved_draws[name])
+        draw.keeps_part = self._is_divided and session.bound != BY_STEPS
+        opening = draw.opening(assumed, session.now())
+        wait_s = self._adapter.options.connect_timeout_s
+        lease = _of_rank_zero(
+            group, lambda: session.ask(opening, Lease, wait_s, draw.is_answer), Lease | None
+        )
+        draw.open(lease, assumed)
+        self._draws[name] = draw
+        if len(self._draws) > MOST_DRAWS:
+            del self._draws[next(iter(self._draws))]
+        return draw
+
+    @property
+    def _divided(self) -> list[Reading]:
+        """The readings of the training loaders whose epochs are shorter than the script's."""
+        readings = map(watched.reading_of, self.report.loaders)
+        return [own for own in readings if own and own.learners > 1 and own.is_for_training]
+
+    @property
+    def _is_divided(self) -> bool:
+        return bool(self._divided)
+
+    @property
+    def shortening(self) -> int:
+        """How many times shorter the epochs are than the script has asked for."""
+        is_asked = self._adapter.options.data != "auto"
+        return 1 if is_asked else max((own.learners for own in self._divided), default=1)
+
+    # ------------------------------------------------------------------ training
+
+    def check(self, session: Session, group: Group | None, batch: Any = None) -> None:
+        """Before the first step, have the syncer compare the learners' data. All ranks call it.
+
+        Raises:
+            SettingError: it would not be trained on as the script means it.
+        """
+        if self._is_checked:
+            return
+        self._is_checked = True
+        is_by_epochs = self.is_by_epochs or session.bound != BY_STEPS
+        is_first_process = not (self._is_restarted or self._earlier.has_checkpoint)
+        must_share = is_by_epochs and is_first_process
+        decks = [draw.deck.name for own in self._divided for draw in own.draws] * must_share
+        for own in self._divided:
+            for draw in own.draws:
+                draw.keeps_part = session.bound != BY_STEPS
+
+        def refusal() -> str:
+            summary = self.report.first_summary(batch, decks)
+            if summary is None:
+                return ""
+            wait_s = self._adapter.options.connect_timeout_s if summary.asks else 0.0
+            verdict = session.ask(summary, DataVerdict, wait_s)
+            return "" if verdict is None else verdict.refusal
+
+        if session.config.learners != 1 and (text := _of_rank_zero(group, refusal, str)):
+            raise SettingError(text)
+
+    def settle(self, session: Session) -> None:
+        """Book the batches so far as trained. Before their step, a restart would lose them."""
+        session.data_position = self.position.position
+        for draw in self._draws.values():
+            draw.settle()
+        self._together.clear()
+
+    def news(self, session: Session, is_compared: bool) -> Iterator[Message]:
         """Yield what the syncer is to hear after a step."""
-        yield from self.report.news(self._adapter.options.data, self.has_own_part, config)
-        summary = self.report.take_summary() if is_compared else None
-        if summary:
+        yield from self.report.news(self._is_part, bool(self._draws), session.config)
+        if is_compared and (summary := self.report.take_summary()):
             yield summary
 
     def description(self, slot: DataSlot) -> str:
         """Return how this learner's data differs from the others'."""
-        return self.report.order.description(slot, bool(self.has_own_part))
+        if self._is_part:
+            return f"part {slot.index + 1} of {slot.count}"
+        reading = self.position.reading
+        if reading is None:
+            return "what its loop draws, with random numbers of its own"
+        share = f"; an epoch has 1/{reading.learners} of the batches" * (reading.learners > 1)
+        return reading.description + share
 
     def repetition_remark(self) -> Remark | None:
-        """Return the warning that a restarted learner's data begins anew, if it does.
-
-        A loop that may look its data up by its own count gets a note of what was skipped.
-        """
-        position = self.position
-        is_in_order = type(getattr(self.report.training, "sampler", None)) is SequentialSampler
-        if is_in_order and position.skipped_in_pass and not self._adapter.draws_batches:
-            return Remark(0, COUNT_NOT_MOVED.format(batch=position.skipped_in_pass), is_note=True)
-        if not self._is_restarted or position.has_gone_on or position.is_left_to_script:
-            return None
-        loader = self.report.training
-        is_watched = can_watch(loader) and not self._has_unwatched_loader
-        if is_watched and not position.was_read:  # the script reads a copy, which it has placed
-            return None
-        sampler = getattr(loader, "sampler", None)
-        is_unseeded = shuffles(sampler) and not has_own_seed(loader)
-        if is_unseeded or self.streams.shuffles_anew(sampler):
-            return None
-        return Remark(0, checkpoints.DATA_BEGINS_ANEW)
+        """Return what a restarted learner says if its data does not simply go on."""
+        reading = self.position.reading
+        if reading is not None:
+            return Remark(0, reading.note, is_note=True) if reading.note else None
+        is_watched = any(map(watched.reading_of, self.report.loaders))  # the script reads a copy
+        is_placed = self.position.is_left_to_script or self._adapter.options.data == "live"
+        if self._is_restarted and not (is_placed or is_watched):
+            return Remark(0, DATA_BEGINS_ANEW)
+        return None
 
     def close(self) -> None:
         """Take the hook off the model, and let go of the loaders."""
-        self.position.close()
+        watched.release(self.position)
+        self.prepared.clear()
         self.report.close()
         self.report = DataReport(self._adapter)
+
+
+def _is_sized(loader: Any) -> bool:
+    """Return whether `len` works, without calling it on a stream's loader, which would warn."""
+    if watched.has_indices(loader):
+        return length_of(loader) > 0
+    return hasattr(getattr(loader, "dataset", loader), "__len__")
+
+
+def _of_rank_zero(group: Group | None, compute: Callable[[], Any], kind: Any) -> Any:
+    return compute() if group is None else group.shared(compute, kind)

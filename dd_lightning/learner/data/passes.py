@@ -1,31 +1,19 @@
-"""One pass (an epoch) over a watched loader: its number, its indices, and how far it is read.
-
-`position.py` decides where a pass begins. `as_they_come` gives the indices of an undisturbed pass,
-and `Stream` those of the passes after a restart.
-"""
+"""One pass of a loop over a watched loader, and the base of the ways to read a loader."""
 
 from __future__ import annotations
 
-import gc
-import itertools
 import weakref
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from types import GeneratorType
 from typing import Any, NamedTuple
 
 import torch
 
-from dd_lightning.learner.checkpoints import host_rng_states, restore_rng
-from dd_lightning.learner.data import seeking
-from dd_lightning.learner.data.seeking import Mark, States
+from dd_lightning.protocol.data.leases import Draw
 
-MOST_WRAPPERS = 4  # iterators around a loader's, such as `enumerate`
-SHORTENED = (
-    "this pass has ended {skipped} batches early, because the restarted learner has trained on "
-    "those before. Read the loader with `for`, or keep its passes whole with "
-    "Learner(skip_to=lambda batches: None)"
-)
+Begin = Callable[[], Iterator[Any]]
+MOST_REPEATED = 50  # batches of a first pass, so that `enumerate` counts them rightly
 
 
 class Place(NamedTuple):
@@ -34,10 +22,6 @@ class Place(NamedTuple):
     number: int
     offset: int
 
-    def position(self, length: int) -> int:
-        """Return the batches before it, if every pass counts as `length` batches."""
-        return self.number * length + self.offset
-
     def within(self, limit: float) -> Place:
         """Return the place itself, or the next pass if passes end after `limit` batches."""
         return self if self.offset < limit else Place(self.number + 1, 0)
@@ -45,24 +29,23 @@ class Place(NamedTuple):
 
 @dataclass(eq=False)
 class Pass:
-    """A pass over a loader of `length` batches, which begins at `start`.
+    """A pass over a loader of `length` batches (0 for a stream), which begins at `start`.
 
     Attributes:
-        ahead: the batches that a wrapper takes before the loop gets them, as accelerate's does.
-        read: the batches that were taken from the pass.
-        saved: the checkpoint's place, if the pass goes on where an earlier process has stopped.
-        mark: what a later process needs to draw this pass's order again.
+        is_resumed: it goes on where an earlier process has stopped.
+        read: the batches that were taken from it.
+        marks: what its reading has noted of each batch that was drawn and is not trained yet.
+        booked: the batches whose marks were taken.
     """
 
+    reading: Reading
     start: Place
     length: int
-    ahead: int = 0
+    is_resumed: bool = False
     read: int = 0
-    batch_size: int = 0
-    counters: dict[str, int] = field(default_factory=dict)
-    saved: Place | None = None
+    marks: deque[int] = field(default_factory=deque)
+    booked: int = 0
     is_exhausted: bool = False
-    mark: Mark | None = None
     iterator: Callable[[], Any] = lambda: None  # a weak reference
 
     @property
@@ -71,47 +54,102 @@ class Pass:
         return self.iterator() is not None
 
     @property
+    def given(self) -> int:
+        """The batches that the loop has got, without those that a wrapper has fetched ahead."""
+        return self.read if self.is_exhausted else max(0, self.read - self.reading.ahead)
+
+    @property
     def position(self) -> int:
-        """The position after the last batch that the loop has got."""
-        given = self.read if self.is_exhausted else self.read - self.ahead
-        return min(self.start.position(self.length) + given, (self.start.number + 1) * self.length)
+        """The position after those. Every earlier pass counts as `length` batches."""
+        return self.start.number * self.length + self.start.offset + self.given
+
+
+class Reading:
+    """Takes part in the passes over one loader, as soon as a learner has taken it.
+
+    Attributes:
+        position: the `DataPosition` of the learner that has taken the loader, or None.
+        before_pass: is called as a pass begins, and may have a learner take the loader.
+        ahead: the batches that a wrapper takes before the loop gets them, as accelerate's does.
+        draws: what the syncer deals to this loader.
+        learners: among how many its epochs are divided.
+        latest: the pass that was begun last, unless it is for a validation.
+        mark: what a checkpoint needs to draw the order of the present pass again.
+        note: what the run is to say about the present pass.
+    """
+
+    description = "what its loader gives"
+
+    def __init__(self) -> None:
+        self.position: Any = None
+        self.before_pass: Callable[[], None] | None = None
+        self.ahead = 0
+        self.draws: list[Draw] = []
+        self.latest: Pass | None = None
+        self.mark: dict[str, Any] | None = None
+        self.note = ""
+        self.learners = 1
+        self.was_trained = False
+
+    @property
+    def is_for_training(self) -> bool:
+        """False for a loader that seems to be for validation."""
+        return True
+
+    def length(self, whole: int) -> int:
+        """Return the batches of a pass, of a loader that has `whole` batches by itself."""
+        return whole
+
+    def assumed(self, position: int) -> Sequence[int]:
+        """Return how far each draw is after so many batches, if nobody has helped."""
+        return [0] * len(self.draws)
+
+    def batches(self, loader: Any, begin: Begin) -> Iterator[Any]:
+        """Return the iterator of a new pass. `begin` returns the loader's own."""
+        if self.before_pass is not None:
+            self.before_pass()
+        self.latest = None
+        if self.position is None or not torch.is_grad_enabled():  # the latter is a validation
+            return begin()
+        current = self.latest = self.position.begin_pass(loader, self)
+        return Batches(self.open(loader, begin, current), current, self.position.was_taken_from)
+
+    def open(self, loader: Any, begin: Begin, current: Pass) -> Iterator[Any]:
+        """Make the loader's iterator. Within a pass, an undisturbed run draws no seed for that."""
+        state = torch.get_rng_state()
+        batches = begin()
+        if current.is_resumed and current.start.offset:
+            torch.set_rng_state(state)
+        return batches
+
+    def indices(self, loader: Any, sampler: Any, current: Pass) -> Iterator[Any]:
+        """Return the indices of the batches of a pass."""
+        return iter(sampler)
+
+    def saw(self, current: Pass) -> None:
+        """The batches that a pass has given have reached the model."""
+        self.was_trained = True
 
 
 class Batches:
-    """A loader's iterator, which counts the batches of its pass.
-
-    Args:
-        after_batch: is told of each batch that is taken.
-        instead: is asked before each batch. It may return another iterator, with which the pass
-            goes on.
-    """
+    """A loader's iterator, which counts the batches of its pass."""
 
     def __init__(
-        self,
-        batches: Iterator[Any],
-        current: Pass,
-        after_batch: Callable[[Pass], None],
-        instead: Callable[[Pass], Iterator[Any] | None] | None = None,
+        self, batches: Iterator[Any], current: Pass, after_batch: Callable[[Pass], None]
     ) -> None:
         self._batches = batches
         self._pass = current
         self._after_batch = after_batch
-        self._instead = instead
         current.iterator = weakref.ref(self)
 
     def __iter__(self) -> Batches:
         return self
 
     def __next__(self) -> Any:
-        if self._instead is not None and (other := self._instead(self._pass)) is not None:
-            self._batches = other
-            self._instead = None
         try:
             batch = next(self._batches)
         except StopIteration:
             self._pass.is_exhausted = True
-            if skipped := self._pass.start.offset:  # `for` ignores the text, and `next()` shows it
-                raise StopIteration(SHORTENED.format(skipped=skipped)) from None
             raise
         self._pass.read += 1
         self._after_batch(self._pass)
@@ -128,99 +166,3 @@ class Batches:
         if name == "_batches":
             raise AttributeError(name)
         return getattr(self._batches, name)
-
-
-def is_replayed(current: Pass) -> bool:
-    """Return whether `itertools.cycle` is taking a batch, and will repeat this pass for ever.
-
-    It has no other sign, so all objects are searched. Call it once, from within the pass.
-    """
-    sources: list[Any] = [found for found in gc.get_objects() if type(found) is itertools.cycle]
-    for _ in range(MOST_WRAPPERS):
-        inner = gc.get_referents(*sources)
-        inner += [part for parts in inner if type(parts) is tuple for part in parts]  # of `zip`
-        sources = [source for source in inner if hasattr(type(source), "__next__")]
-        # A generator that runs, such as Fabric's or tqdm's, is waiting for this very batch.
-        running = (type(source) is GeneratorType and source.gi_running for source in sources)
-        if any(running) or any(source is current.iterator() for source in sources):
-            return True
-    return False
-
-
-def as_they_come(loader: Any, sampler: Any, current: Pass) -> Iterator[Any]:
-    """Return the sampler's own indices, and note the pass's number and mark.
-
-    The sampler is called at the same moments as without us, so it draws the same random numbers.
-    """
-    before = torch.get_rng_state()
-    early = seeking.mark_of(loader, current.start.number)
-    indices = iter(sampler)
-    has_drawn = not torch.equal(before, torch.get_rng_state())
-    is_lazy = hasattr(indices, "gi_frame") and not has_drawn  # it draws at its first index
-
-    def noted() -> Iterator[Any]:
-        number = max(current.start.number, seeking.epoch_of(loader))
-        current.start = Place(number, 0)
-        mark = seeking.mark_of(loader, number) if is_lazy else early
-        current.mark = Mark(**{**mark, "number": number})
-        yield from indices
-
-    return noted()
-
-
-class Stream:
-    """The random numbers from which a loader's orders come after a restart.
-
-    If the restart has skipped batches, the script's generators are no longer where they would have
-    been. The loader then keeps the undisturbed stream for itself, so that later passes have the
-    orders that they would have had.
-    """
-
-    def __init__(self) -> None:
-        self._apart: States | None = None
-
-    def resumed(
-        self, loader: Any, sampler: Any, current: Pass, mark: Mark, is_exact: bool
-    ) -> Iterator[Any]:
-        """Yield the indices of the pass in which the learner was interrupted.
-
-        Args:
-            is_exact: the script's generators are as they were right after the last trained batch.
-        """
-        own = host_rng_states()  # the script's, which drawing the order must not disturb
-        is_apart = mark["is_apart"] or not is_exact
-        seeking.go_to_pass(loader, sampler, mark, current.start.number)
-        draws_from_script = not is_apart and not current.start.offset
-        if draws_from_script:
-            restore_rng(own)
-        seeking.set_epoch(loader, current.start.number)
-        indices = _begun(loader, sampler, current, is_apart)
-        self._apart = host_rng_states() if is_apart else None
-        if not draws_from_script:
-            restore_rng(own)
-        yield from indices
-
-    def later(self, loader: Any, sampler: Any, current: Pass) -> Iterator[Any]:
-        """Yield the indices of a pass after the resumed one."""
-        seeking.set_shuffling_epoch(loader, current.start.number)
-        if self._apart is None:
-            yield from _begun(loader, sampler, current, is_apart=False)
-            return
-        own = host_rng_states()
-        restore_rng(self._apart)
-        if loader.generator is None and not seeking.keeps_its_workers(loader):
-            seeking.draw_seed_of_workers(None)
-        indices = _begun(loader, sampler, current, is_apart=True)
-        self._apart = host_rng_states()
-        restore_rng(own)
-        yield from indices
-
-
-def _begun(loader: Any, sampler: Any, current: Pass, is_apart: bool) -> Iterator[Any]:
-    """Draw the order of a pass now, and return its indices from the pass's start on."""
-    number, offset = current.start
-    current.mark = seeking.mark_of(loader, number, is_apart)
-    indices = iter(sampler)
-    # A lazy sampler draws its random numbers only at its first index, so one is taken now.
-    first = list(itertools.islice(indices, offset, offset + 1))
-    return itertools.chain(first, indices)

@@ -1,29 +1,37 @@
 """Learners differ in their random numbers, also where their scripts set the same seed.
 
 Every seed that the script sets is mixed with the learner's id, so a seeded run stays repeatable.
-Ranks of one learner get the same mix: those that drew alike (tensor parallelism) still do.
+Ranks of one learner get the same mix: those that drew alike (tensor parallelism) still do. Only the
+seed that a launcher has given to a script without one is mixed with the rank too.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import os
 import random
-import weakref
 from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DistributedSampler, dataset
+from torch.utils.data import dataset
 
 from dd_lightning.learner.checkpoints import host_rng_states, restore_rng, rng_states
-from dd_lightning.learner.loaders import parts_of
+from dd_lightning.scheduler import SEED
 
 
 def mixed(seed: int, salt: str) -> int:
     """Derive a 32-bit seed from a seed and a salt, deterministically."""
     return int.from_bytes(hashlib.sha256(f"{seed} {salt}".encode()).digest()[:4])
+
+
+def seed_host(seed: int) -> None:
+    """Seed the CPU's generators of torch, numpy and Python."""
+    torch.default_generator.manual_seed(seed)
+    random.seed(seed)
+    np.random.seed(seed)
 
 
 def mix_host_seeds(salt: str) -> None:
@@ -38,38 +46,36 @@ def _salt_of(name: str, is_first: bool, first_step: int) -> str:
 
 
 class RandomStreams:
-    """The global generators of torch (all devices), numpy and Python, and those of loaders.
+    """The global generators of torch (all devices), numpy and Python.
 
     Args:
         salt: the string that is mixed into the global seeds of this learner; "" leaves them
             unchanged.
-        loader_salt: the string that is mixed into the loaders' seeds. A restart from a checkpoint
-            does not change the loaders' order.
         seed: torch's seed in the checkpoint from which the generators were restored.
+        rank: within the learner.
     """
 
-    def __init__(self, salt: str = "", loader_salt: str = "", seed: int | None = None) -> None:
+    def __init__(self, salt: str = "", seed: int | None = None, rank: int = 0) -> None:
         self.seed = seed  # torch's, once it is this learner's own
         self._salt = salt
-        self._loader_salt = loader_salt
+        self._rank = rank
         self._other: dict[str, Any] | None = None  # the states that are not in use
         self._common_seed: int | None = None
         self._kept_seed: int | None = None
-        self._has_new_salt = False  # no earlier process of this learner had this `loader_salt`
         self._name = ""
         self._is_first = False  # of the run's learners
         self._at_join: dict[str, Any] | None = None  # the global generators, unless restored
         self._has_own_numbers = False
-        self._salted: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self._reseeded: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """A copy has seen no loader: the weak references to them cannot be pickled."""
-        return type(self), (self._salt, self._loader_salt, self.seed)
 
     @classmethod
     def of_learner(
-        cls, name: str, is_first: bool, steps: tuple[int, int], is_restored: bool, is_own: bool
+        cls,
+        name: str,
+        is_first: bool,
+        steps: tuple[int, int],
+        is_restored: bool,
+        is_own: bool,
+        rank: int = 0,
     ) -> RandomStreams:
         """Make a learner's streams. The first learner draws the same numbers as a plain run would.
 
@@ -79,27 +85,16 @@ class RandomStreams:
             is_own: whether the global generators are to differ between learners.
         """
         first, now = steps
-        loader_salt = _salt_of(name, is_first, first)
-        salt = loader_salt
+        salt = _salt_of(name, is_first, first)
         if not is_restored and now > first:
             salt = f"{name} {first} {now}"  # not the numbers of step 0 again
         seed = torch.initial_seed() if is_restored else None
-        streams = cls(salt if is_own else "", loader_salt, seed)
-        streams._has_new_salt = 0 < first == now
+        streams = cls(salt if is_own else "", seed, rank)
         streams._name = name
         streams._is_first = is_first
         streams._has_own_numbers = is_own
         streams._at_join = None if is_restored else host_rng_states()
         return streams
-
-    def salt_loaders_at(self, step: int) -> None:
-        """Seed loaders as if the learner had first begun at this step.
-
-        A loader that goes on after a restart needs the same seed in every process of the learner,
-        and one that has lost its disk does not know when it first began.
-        """
-        self._loader_salt = _salt_of(self._name, self._is_first, step)
-        self._has_new_salt = False
 
     def restore_first_process(self) -> None:
         """Set the CPU's generators as a process of this learner that began at step 0 had them."""
@@ -112,16 +107,14 @@ class RandomStreams:
         if salt and self._has_own_numbers:
             mix_host_seeds(salt)
 
-    def shuffles_anew(self, sampler: Any) -> bool:
-        """Return whether a `DistributedSampler` has another order than before a restart."""
-        is_shuffled = isinstance(sampler, DistributedSampler) and sampler.shuffle
-        return is_shuffled and self._has_new_salt and id(sampler) in self._salted
-
     def make_own(self) -> None:
         """Mix this learner's salt into the global seeds, unless that is done. It is called at every
         step, because a script may set its seed again at any time."""
         seed = torch.initial_seed()
-        if not self._salt or seed == self.seed:
+        salt = self._salt
+        if self._rank and str(seed) == os.environ.get(SEED):  # without it, ranks would differ
+            salt += f" rank {self._rank}"
+        if not salt or seed == self.seed:
             return
         if seed == self._kept_seed:
             self.seed = seed
@@ -132,7 +125,7 @@ class RandomStreams:
             return
         if self.seed is None:
             self._other = rng_states()
-        mix_host_seeds(self._salt)
+        mix_host_seeds(salt)
         self.seed = torch.initial_seed()
         torch.manual_seed(self.seed)  # for the accelerators too
 
@@ -176,45 +169,10 @@ class RandomStreams:
         self._other = rng_states()
         restore_rng(states)
 
-    def reseed(self, loader: Any, ranks: int) -> None:
-        """Mix the seeds that a loader and its samplers keep for themselves, once and in place.
-
-        A sampler over more replicas than the learner has `ranks` keeps its seed: it divides the
-        data among learners, which needs one order for all.
-        """
-        if not self._loader_salt:
-            return
-        generators = set()
-        for part in parts_of(loader):
-            if not hasattr(part, "__weakref__") or id(part) in self._reseeded:
-                continue
-            self._reseeded[id(part)] = part
-            own = getattr(part, "__dict__", {})
-            has_generator = isinstance(getattr(part, "generator", None), torch.Generator)
-            if has_generator:
-                generators.add(part.generator)
-            seed = getattr(part, "initial_seed", None)
-            if isinstance(seed, int):  # of accelerate
-                part.initial_seed = mixed(seed, self._loader_salt)
-            # A sampler that has a rank, and does not say of how many, may divide among learners.
-            assumed_replicas = 0 if "rank" in own else ranks
-            replicas = own.get("num_replicas", own.get("world_size", assumed_replicas))
-            if isinstance(own.get("seed"), int) and replicas == ranks:
-                own["seed"] = mixed(own["seed"], self._loader_salt)
-                self._salted[id(part)] = part
-                if not (has_generator or isinstance(part, DistributedSampler)):
-                    own["seed"] %= 1_000_000  # numpy takes `1000 * seed + epoch` below 2**32 only
-        for generator in generators:
-            generator.manual_seed(mixed(generator.initial_seed(), self._loader_salt))
-
-
-def has_own_seed(loader: Any) -> bool:
-    """Return whether a loader or its samplers have anything that `reseed` could change."""
-    return any(
-        isinstance(getattr(part, name, None), int | torch.Generator)
-        for part in parts_of(loader)
-        for name in ("seed", "initial_seed", "generator")
-    )
+    def reseed(self, generator: torch.Generator) -> None:
+        """Mix this learner's salt into the seed of a loader's generator."""
+        if self._salt:
+            generator.manual_seed(mixed(generator.initial_seed(), self._salt))
 
 
 def is_same_state(first: Any, second: Any) -> bool:

@@ -7,27 +7,29 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+from msgspec.structs import replace
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from dd_lightning.learner.adapter import Adapter
-from dd_lightning.learner.announcement import log_remark
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.counting import BatchDigest, batch_of
-from dd_lightning.learner.data.divided_twice import check_division
-from dd_lightning.learner.data.drawn import DrawnSamples, sketch_indices
-from dd_lightning.learner.data.epochs import epoch_remark
-from dd_lightning.learner.data.order import DataOrder
+from dd_lightning.learner.data.drawn import DrawnSamples
+from dd_lightning.learner.data.fingerprint import digest_of
 from dd_lightning.learner.data.splits import Sketch, sketch_split
-from dd_lightning.learner.data.tar_shards import parts_read
+from dd_lightning.learner.data.watched import has_indices
 from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.wrappers import UncopiedHook
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.messages import DataSummary, FirstBatches, Message, Remark
 
 log = logging.getLogger(__name__)
-# Of a webdataset. Later, a learner rightly reads mostly what the next one has read before it.
-COMPARED_PARTS = 2
+KEPT_LOADERS = 16
+NOT_DIVIDED = (
+    'data is "shard", but this learner trains on data that it has not divided. Iterate over '
+    "`learner.prepare(loader)` in a plain loop, and over `fabric.setup_dataloaders(loader)` under "
+    'Fabric; if the script divides the data itself, use data="none".'
+)
 
 
 class DataReport:
@@ -36,7 +38,7 @@ class DataReport:
     Attributes:
         steps: the length of a training that ends after a number of epochs; otherwise 0.
         training: the training loader, if one was seen.
-        order: what was done to the loaders.
+        loaders: those that the learner has taken until its first step.
         inputs: the model's forward passes with gradients, while the first batches are watched.
     """
 
@@ -44,15 +46,22 @@ class DataReport:
         self.steps = 0
         self.training: Any = None
         self._held_out: Any = None
-        self.order = DataOrder(adapter.options)
-        self._knows_training_loaders = adapter.sees_every_batch
+        self.loaders: list[Any] = []
+        self._options = adapter.options
         self.inputs = 0
-        self._has_seen_batch = False
-        self._whole: Sketch = ()
+        self._first_batch: str | None = None  # its digest
         self._digest = BatchDigest()
         self._drawn = DrawnSamples()
         self._hook: RemovableHandle | None = None
-        self._has_told_epoch = self._has_summed_up = False
+        self._has_stepped = False
+        self._has_summed_up = False
+
+    def take(self, loader: Any) -> None:
+        """Record a loader. The longest is for training, and the others may be for validation."""
+        if not self._has_stepped:
+            self.loaders = [*self.loaders, loader][-KEPT_LOADERS:]
+        if length_of(loader) > length_of(self.training):
+            self.training = loader
 
     def hold_out(self, data: Any) -> None:
         """Record a validation loader or data set. Only the first is compared."""
@@ -79,50 +88,58 @@ class DataReport:
             self._add(batch)
 
     def _add(self, batch: Any) -> None:
-        self._has_seen_batch = True
+        self._note_first(batch)
         self._digest.add(batch)
         if not self._drawn.is_over:
             guarded("whether the learners' batches differ", None, self._drawn.add, batch)
 
-    def news(self, mode: str, is_divided: bool | None, config: SyncerConfig) -> Iterator[Message]:
-        """Yield the messages about epochs and first batches that are due after a step."""
-        if not self._has_told_epoch:
-            self._has_told_epoch = True
-            if remark := epoch_remark(mode, is_divided, config):
-                log_remark(remark)
-                yield remark
-            if mode == "shard" and is_divided:
-                yield from self._check_division()
-            if config.learners != 1:
-                yield from self._check_order()
+    def _note_first(self, batch: Any) -> None:
+        """Take the digest of the first batch, if that may be of a stream which nobody divides."""
+        if self._first_batch is not None or batch is None:
+            return
+        has_stream = any(not (has_indices(own) or length_of(own)) for own in self.loaders)
+        is_refusable = has_stream and self._options.deals and self._options.data != "shard"
+        subject = "whether the learners' batches differ"
+        self._first_batch = guarded(subject, "", digest_of, batch) if is_refusable else ""
+
+    def news(self, is_part: bool, is_dealt: bool, config: SyncerConfig) -> Iterator[Message]:
+        """Yield the messages about the first batches that are due after a step."""
+        mode = self._options.data
+        is_divided = is_part or is_dealt or config.learners == 1
+        if not self._has_stepped and mode == "shard" and not is_divided:
+            log.warning(NOT_DIVIDED)
+            yield Remark(generation=0, text=NOT_DIVIDED)
+        self._has_stepped = True
         digest = "" if self._digest.is_over else self._digest.take()
-        if digest:
+        if digest and not is_dealt:  # two passes over ordered data begin alike
             yield FirstBatches(generation=0, digest=digest)
         if not self._drawn.is_over:
-            is_stream = self.training is None and parts_read(self.order.staggered) <= COMPARED_PARTS
+            is_stream = self.training is None and not is_dealt
             self._drawn.is_over = not is_stream or mode == "none" or config.learners == 1
         if self._digest.is_over and not self._drawn.is_over:  # equal batches have their own advice
-            yield from self._drawn.take(bool(is_divided))
+            yield from self._drawn.take(is_part)
         if self._digest.is_over and self._drawn.is_over:
             self.close()
 
-    def _check_order(self) -> Iterator[Message]:
-        """Warn of an undivided stream, and have the syncer compare the parts of own samplers."""
-        order = self.order
-        counts_streams = self._knows_training_loaders or self.training is None
-        warning = guarded("the stream", "", order.warning, self._has_seen_batch, counts_streams)
-        if warning:
-            log.warning(warning)
-            yield Remark(generation=0, text=warning)
-        if order.division is not None and order.division.indices:
-            yield DataSummary(0, drawn=sketch_indices(order.division.indices), is_part=True)
+    def first_summary(self, batch: Any, decks: list[str]) -> DataSummary | None:
+        """Return the summary before the first step. It asks for a verdict if one could refuse.
 
-    def _check_division(self) -> Iterator[Remark]:
-        nothing: tuple[Sketch, str] = (), ""
-        self._whole, warning = guarded("the data's parts", nothing, check_division, self.training)
-        if warning:
-            log.warning(warning)
-            yield Remark(generation=0, text=warning)
+        Args:
+            decks: those that other learners must read too.
+        """
+        self._note_first(batch)
+        summary = self.take_summary()
+        may_leak = summary is not None and bool(summary.held_out) and self._options.deals
+        is_unasked = bool(decks) and self._options.data == "auto"  # its epochs are shorter
+        if not (may_leak or decks or self._first_batch):
+            return summary
+        first = self._first_batch or ""
+        return replace(
+            summary or DataSummary(0),
+            asks=may_leak or is_unasked or bool(self._first_batch),
+            decks=tuple(decks[:KEPT_LOADERS]),
+            first_batch=first,
+        )
 
     def take_summary(self) -> DataSummary | None:
         """Return the summary of the data, unless it is empty or was taken before."""
@@ -142,7 +159,6 @@ class DataReport:
             batches=batches,
             trained=trained,
             held_out=held_out,
-            whole=self._whole,
         )
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""`data="shard"`: M learners pass over the data once, in an M-th of the steps.
+"""Fixed parts of the data, for `DataSlot.shard` and for streams under `data="shard"`.
 
 Data is divided by samples, first among learners and then among a learner's ranks. So the parts are
 disjoint whatever batch size and number of ranks each learner has.
@@ -11,28 +11,27 @@ import logging
 import random
 import sys
 from collections.abc import Iterator, Mapping, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 import torch
-import torch.distributed as dist
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
     DistributedSampler,
     IterableDataset,
-    RandomSampler,
     Sampler,
-    SequentialSampler,
     Subset,
     get_worker_info,
 )
 
 from dd_lightning.errors import SettingError
-from dd_lightning.learner.checkpoints import restore_rng, rng_states
 from dd_lightning.learner.data import tar_shards
-from dd_lightning.learner.data.randomness import is_same_state, mixed, parts_of
+from dd_lightning.learner.data.orders import Order
+from dd_lightning.learner.data.randomness import is_same_state
+from dd_lightning.learner.group import own_rank
+from dd_lightning.learner.loaders import parts_of
 from dd_lightning.learner.wrappers import copy_with
 
 log = logging.getLogger(__name__)
@@ -47,11 +46,15 @@ _MARK = "_dd_lightning_slot"  # attribute of a data set that is a learner's part
 
 @dataclass(frozen=True, slots=True)
 class DataSlot:
-    """A learner's part of the data: number `index` of `count`. `seed` is the run's."""
+    """A learner's part of the data: number `index` of `count`. `seed` is the run's.
+
+    The run has planned `learners` learners, or has no plan if that is 0.
+    """
 
     index: int
     count: int
     seed: int = 0
+    learners: int = field(default=0, compare=False, repr=False)
 
     def shard(self, data: Any) -> Any:
         """Return this learner's part of a `DataLoader`, a data set or a stream.
@@ -65,12 +68,8 @@ class DataSlot:
             SettingError: a loader with a batch sampler of its own, or another kind of object.
         """
         if isinstance(data, DataLoader):
-            return shard_loader(data, self, _ranks())
+            return shard_loader(data, self, own_rank()[1])
         return shard_dataset(data, self)
-
-
-def _ranks() -> int:
-    return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
 
 
 def is_shard(data: Any) -> bool:
@@ -78,19 +77,6 @@ def is_shard(data: Any) -> bool:
     if isinstance(data, DataLoader):
         return is_shard(data.dataset) or any(isinstance(p, ShardSampler) for p in parts_of(data))
     return _MARK in getattr(data, "__dict__", ()) or tar_shards.is_divided(data)
-
-
-def whole_of(data: Any) -> Any:
-    """Return the data set of which this may be a learner's part; None if that is not kept."""
-    if not is_shard(data):
-        return data
-    return data.dataset if isinstance(data, Subset) else None
-
-
-def shuffles(sampler: Any) -> bool:
-    """Return whether the sampler is that of `shuffle=True`, which draws every sample once."""
-    is_random = type(sampler) is RandomSampler and not sampler.replacement
-    return is_random and sampler.num_samples == len(sampler.data_source)
 
 
 # --------------------------------------------------------------------- data sets and streams
@@ -111,7 +97,7 @@ def shard_dataset(data: Any, slot: DataSlot, workers: int = 0) -> Any:
         part = split_dataset_by_node(data, slot.index, slot.count)
         part._epoch = data._epoch  # a tensor: `set_epoch` of the whole reaches the part
     elif isinstance(data, IterableDataset):
-        part = tar_shards.divide(data, slot.index, slot.count, _ranks(), workers)
+        part = tar_shards.divide(data, slot.index, slot.count, own_rank()[1], workers)
         if part is None:
             part = (SizedStreamShard if isinstance(data, Sized) else StreamShard)(data, slot)
     elif hasattr(data, "__len__") and hasattr(data, "__getitem__"):
@@ -206,9 +192,9 @@ def _shard_batches(batches: Any, slot: DataSlot, ranks: int) -> Any:
             if type(batches) is BatchSampler or len(part) < len(batches):
                 return part
     raise SettingError(
-        f'data="shard" cannot divide the batch sampler {type(batches).__name__}: use data="seed" '
-        "(for a task: learner.data=seed), "
-        "or build it on `dd_lightning.data_slot().shard(dataset)`."
+        f"`shard` cannot divide the batch sampler {type(batches).__name__}: leave the loader "
+        "whole, and the run deals its batches. Or build it on "
+        "`dd_lightning.data_slot().shard(dataset)`."
     )
 
 
@@ -221,43 +207,19 @@ class ShardSampler(Sampler[Any]):
     def __init__(self, source: Any, slot: DataSlot, ranks: int) -> None:
         if not hasattr(source, "__len__"):
             raise SettingError(
-                f'data="shard" cannot divide the sampler {type(source).__name__}, which has no '
+                f"`shard` cannot divide the sampler {type(source).__name__}, which has no "
                 "length: build it on `dd_lightning.data_slot().shard(dataset)`."
             )
         self._source: Any = source
         self._epoch = self._sources_epoch = 0
-        self._drawn: Any = source  # the sampler whose order is divided; None for all indices
-        size = len(source)
-        shuffle = shuffles(source)
-        drop_last = False
-        count = slot.count
-        index = slot.index
-        seed = slot.seed
-        # Lightning divides a user's sampler among ranks by wrapping it in a DistributedSampler.
-        wrapped = getattr(getattr(source, "dataset", None), "_sampler", None)
-        if type(source) is DistributedSampler or wrapped is not None:
-            own = self._source
-            size = len(own.dataset)
-            shuffle = own.shuffle
-            drop_last = own.drop_last
-            count, index = own.num_replicas * count, own.rank * count + index
-            if own.num_replicas > ranks:  # it divides among learners already
-                count = own.num_replicas
-                index = own.rank
-                seed = own.seed
-            self._drawn = wrapped
-        elif shuffle or type(source) is SequentialSampler:
-            self._drawn = None
-        places: Any = range(size)
-        self._places = DistributedSampler[int](places, count, index, shuffle, seed, drop_last)
+        self._order = order = Order(source, slot.seed, ranks, len(source))
+        count = 1 if order.is_part else slot.count  # else it divides among learners already
+        places: Any = range(len(source) if order.is_part else order.length)
+        index = order.rank * count + slot.index % count
+        self._places = DistributedSampler[int](places, order.ranks * count, index, shuffle=False)
 
     def __len__(self) -> int:
         return len(self._places)
-
-    @property
-    def follows_source(self) -> bool:
-        """Whether it divides what another sampler draws, and not all indices of the data set."""
-        return self._drawn is not None
 
     @property
     def epoch(self) -> int:
@@ -271,29 +233,9 @@ class ShardSampler(Sampler[Any]):
         self._sources_epoch = getattr(self._source, "epoch", 0)
 
     def __iter__(self) -> Iterator[Any]:
-        self._epoch = self.epoch
-        self._places.set_epoch(self._epoch)
-        order = None if self._drawn is None else self._common_order()
-        self._epoch = self._epoch + 1
-        self._sources_epoch = getattr(self._source, "epoch", 0)
+        epoch = self.epoch
+        keys = self._order.of_pass(epoch)
+        self.set_epoch(epoch + 1)
+        keys = keys.tolist() if isinstance(keys, np.ndarray) else keys
         for place in self._places:
-            yield place if order is None else order[place]
-
-    def _common_order(self) -> list[Any]:
-        """Draw one pass from the sampler, with the run's seed instead of this learner's."""
-        seed = mixed(self._places.seed, f"epoch {self._epoch}")
-        own = rng_states()
-        for part in parts_of(self._drawn):
-            if hasattr(part, "set_epoch"):
-                part.set_epoch(self._epoch)
-            if isinstance(getattr(part, "initial_seed", None), int):  # of accelerate
-                part.initial_seed = seed
-            if isinstance(getattr(part, "generator", None), torch.Generator):
-                part.generator.manual_seed(seed)
-        torch.default_generator.manual_seed(seed)
-        random.seed(seed)
-        np.random.seed(seed)
-        try:
-            return list(self._drawn)
-        finally:
-            restore_rng(own)
+            yield keys[place % len(keys)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -23,30 +22,17 @@ _KNOWN: dict[Identity, SlotGiven] = {}  # the latest slots of this process's lea
 _PROMISED: dict[Identity, SlotGiven] = {}  # to this process's learners, until they join
 
 
-class _Script(threading.local):  # learners can be threads
-    knows_slot = False
-
-
-SCRIPT = _Script()
-
-
-def told(slot: DataSlot) -> DataSlot:
-    """Return the slot, and note that the script knows it. It may then divide a seeded order."""
-    SCRIPT.knows_slot = True
-    return slot
-
-
 def data_slot(
     syncer: str | None = None, learner: str | int | None = None, **options: Any
 ) -> DataSlot:
-    """Ask the syncer which part of the data this learner is to read::
+    """Ask the syncer for this learner's fixed part, in a script that divides its data itself::
 
         slot = dd_lightning.data_slot()
         files = files[slot.index :: slot.count]   # or: loader = slot.shard(loader)
 
     You can call this before you build the model, since it does not join the run. If
-    `torch.distributed` is initialized, call it on all ranks. If your sampler splits one seeded
-    order by the slot, also pass `own_order=False` to the strategy or the `Learner`.
+    `torch.distributed` is initialized, call it on all ranks. If the training counts epochs, also
+    pass `data="none"` to the strategy or the `Learner`, so that they are not divided again.
 
     The arguments are those of `Learner`. If the syncer is gone, as after the run's end, a process
     gets the slot that it had before.
@@ -55,7 +41,7 @@ def data_slot(
         CannotTakePart: No syncer answered in time.
     """
     asked = Options.of(syncer, learner, **options)
-    return told(_promise(asked, lambda: _ask_or_recall(asked)))
+    return _promise(asked, lambda: _ask_or_recall(asked))
 
 
 def ask_slot(options: Options, runtime: Runtime | None = None) -> DataSlot:
@@ -66,7 +52,7 @@ def ask_slot(options: Options, runtime: Runtime | None = None) -> DataSlot:
 def _promise(options: Options, ask: Callable[[], SlotGiven]) -> DataSlot:
     options.require_syncer()
     given = _PROMISED[options.identity] = _KNOWN[options.identity] = of_rank_zero(ask, SlotGiven)
-    return DataSlot(given.index, given.count, given.seed)
+    return DataSlot(given.index, given.count, given.seed, given.learners)
 
 
 def _ask_or_recall(options: Options) -> SlotGiven:
@@ -129,7 +115,9 @@ def check_promise(options: Options, welcome: Welcome) -> None:
     index = welcome.data_slot
     count = welcome.num_data_slots
     seed = welcome.config["seed"]
-    _KNOWN[options.identity] = SlotGiven(run_id=welcome.run_id, index=index, count=count, seed=seed)
+    _KNOWN[options.identity] = SlotGiven(
+        welcome.run_id, index, count, seed, welcome.config["learners"] or 0
+    )
     given = _PROMISED.pop(options.identity, None)
     if given is not None and given.run_id == welcome.run_id and given.index != welcome.data_slot:
         raise CannotTakePart(

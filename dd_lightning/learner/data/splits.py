@@ -16,8 +16,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Subset, SubsetRandomSampler
 
-from dd_lightning.learner.data.randomness import parts_of
-from dd_lightning.learner.loaders import unguarded_length
+from dd_lightning.learner.loaders import parts_of, unguarded_length
 from dd_lightning.protocol.messages import MOST_KEYS
 
 MOST_INDICES = 2_000_000  # a larger subset is not looked at

@@ -1,42 +1,43 @@
 """Deals the shards of a webdataset pipeline to the learners. It does not import webdataset.
 
-Of M parts, each has every M-th shard in the order of their names, whatever a pipeline's seeds are.
+`dealt` puts the shards that the syncer deals in place of the pipeline's own. `divide` makes fixed
+parts: of M parts, each has every M-th shard in the order of their names.
 """
 
 from __future__ import annotations
 
-import copy
-import itertools
+import functools
 import logging
-import math
-import random
+import os
 import sys
-from collections.abc import Iterable, Iterator
-from types import CellType, FunctionType, MethodType
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
-from dd_lightning.learner.checkpoints import restore_rng, rng_states
+from dd_lightning.learner.data.dealt import deck_of
+from dd_lightning.learner.data.passes import Begin, Pass, Reading
 from dd_lightning.learner.data.randomness import mixed
+from dd_lightning.learner.group import own_rank
 from dd_lightning.learner.wrappers import copy_with
+from dd_lightning.protocol.data.hands import equal_parts, within_parts
+from dd_lightning.protocol.data.leases import Draw
 
 log = logging.getLogger(__name__)
 
 SPLITTERS = ("split_by_node", "split_by_worker", "single_node_only")
 OPENERS = ("StreamingOpen", "FileCache", "url_opener", "tarfile")  # in the names of stages
-PROBED = 32  # shards for each reader, with which a stage is tried
+PLANNED = 8192  # counts of a hand, in the ring from which the workers take their shards
+SEEN_BYTES = 1 << 14  # of a shard, by which learners tell whether they have the same
+ENDLESS = 2**60
 MOST_WORKERS = 256  # of one loader
 BY_SAMPLES = (
     'data="shard" cannot deal %d shards to %d learners of %d ranks with %d loader workers each, so '
     "every learner reads them all and keeps a part of the samples. These parts are disjoint only "
     "if all shuffles have a seed, and all sites have as many ranks and workers. Better, write a "
     "multiple of %d shards"
-)
-TOO_FEW = (
-    "%d shards are too few for %d learners of %d ranks with %d loader workers each, so learners "
-    "that share them read them at the same time. Write at least %d shards, or use fewer workers"
 )
 SLICED = (
     "the shards of this webdataset are not dealt to the learners, because its `slice` would then "
@@ -47,131 +48,174 @@ SLICED = (
 Shard = dict[str, Any]
 
 
-class _Stage:
-    """A stage of a pipeline that knows the part of each shard."""
+class OwnPart:
+    """A stage that drops the shards of the other learners."""
 
     def __init__(self, urls: list[str], index: int, count: int) -> None:
-        self.index = index
-        self.count = count
-        self._length = len(urls)
+        self._index = index
+        self._count = count
         self._parts = {url: number % count for number, url in enumerate(sorted(set(urls)))}
 
-    def part(self, shard: Shard) -> int:
-        url = shard["url"]
-        return self._parts[url] if url in self._parts else mixed(0, url) % self.count
-
-    def passes(self, shards: Iterable[Shard]) -> Iterator[list[Shard]]:
-        """Cut the shards, which may be drawn without end, into lists as long as one pass."""
-        rest = iter(shards)
-        while found := list(itertools.islice(rest, self._length)):
-            yield found
-
-
-class OwnPart(_Stage):
-    """Drops the shards of the other learners."""
-
     def __call__(self, shards: Iterable[Shard]) -> Iterator[Shard]:
-        return (shard for shard in shards if self.part(shard) == self.index)
-
-
-class ByParts(_Stage):
-    """Stands before a stage that may deal the shards to ranks or workers in turn.
-
-    If it does, the shards are sorted by their part, so that each reader gets some of every part.
-    """
-
-    def __init__(self, urls: list[str], index: int, count: int, following: Any, ranks: int) -> None:
-        super().__init__(urls, index, count)
-        self._following = following
-        self._ranks = ranks
-
-    def __call__(self, shards: Iterable[Shard]) -> Iterator[Shard]:
-        readers = self._ranks * getattr(get_worker_info(), "num_workers", 1)
-        is_dealt = _stride(self._following, readers) > 1
-        for found in self.passes(shards):
-            yield from sorted(found, key=self.part) if is_dealt else found
-
-
-class OwnPartFirst(_Stage):
-    """Begins with this learner's part. After a pass that was cut short, the next part begins."""
-
-    def __init__(self, urls: list[str], index: int, count: int) -> None:
-        super().__init__(urls, index, count)
-        self._next: Any = torch.full((MOST_WORKERS,), index, dtype=torch.int64, device="cpu")
-        self._next.share_memory_()  # a loader's workers live for one epoch
-        self.parts_read: Any = torch.zeros((), dtype=torch.float64, device="cpu")  # by worker 0
-        self.parts_read.share_memory_()
-
-    def __call__(self, shards: Iterable[Shard]) -> Iterator[Shard]:
-        worker = getattr(get_worker_info(), "id", 0) % MOST_WORKERS
-        first = int(self._next[worker])
-        for found in self.passes(shards):
-            if self.index >= self.count:  # a learner beyond the planned ones shares a part
-                random.Random(self.index).shuffle(found)
-            for shard in sorted(found, key=lambda shard: (self.part(shard) - first) % self.count):
-                self._next[worker] = self.part(shard) + 1
+        for shard in shards:
+            if self._parts.get(shard["url"], mixed(0, shard["url"]) % self._count) == self._index:
                 yield shard
-                if worker == 0:
-                    self.parts_read += self.count / len(found)
 
 
-def stagger(data: Any, index: int, count: int, ranks: int, warns: bool = True) -> bool:
-    """Make each pipeline in a loader begin with part `index` of `count`, in place.
+class NextShards:
+    """A stage that yields a reader's share of a hand, and ignores the shards that it is given.
 
-    Returns:
-        Whether there are pipelines, and all have enough shards to keep the learners apart.
+    It runs in the loader's workers, so it shares these numbers with the training process:
+
+    Attributes:
+        plan: the shard of each count of the hand, as a ring.
+        span: the counts at which the pass begins and ends. Without any, the stage does nothing.
+        taken: the shards that each worker has opened in the pass, and then the furthest count.
     """
-    if _is_sliced(data):
-        log.warning(SLICED)
-        return False
-    are_enough = []
-    for pipeline, workers in _pipelines(data):
+
+    def __init__(self, urls: list[str], rank: int, ranks: int) -> None:
+        self.urls = urls
+        self.rank = rank
+        self.ranks = ranks
+        shared = (
+            torch.zeros(size, dtype=torch.int64, device="cpu")
+            for size in (PLANNED, 2, (2, MOST_WORKERS))
+        )
+        self.plan, self.span, self.taken = (numbers.share_memory_() for numbers in shared)
+
+    def __call__(self, shards: Iterable[Shard]) -> Iterator[Shard]:
+        start, stop = self.span.tolist()
+        if start == stop:
+            yield from shards
+            return
+        info = get_worker_info()
+        worker, workers = (info.id, info.num_workers) if info else (0, 1)
+        opened, furthest = self.taken
+        while (row := start + (int(opened[worker]) * workers + worker) * self.ranks) < stop:
+            opened[worker] += 1
+            furthest[worker] = row + self.ranks
+            yield {"url": self.urls[int(self.plan[(row + self.rank) % PLANNED])]}
+
+
+class DealtShards(Reading):
+    """Keeps the `NextShards` of a loader supplied. A shard counts as read once it is opened."""
+
+    description = "the shards that the syncer deals, so that no two learners read one in a pass"
+
+    def __init__(self, slot: Any, learners: int, is_endless: bool) -> None:
+        super().__init__()
+        self.learners = learners
+        self._slot = slot
+        self._is_endless = is_endless
+        self._stages: list[tuple[NextShards, bool]] = []  # each with whether it shuffles
+        self._planned: dict[int, tuple[int, int]] = {}  # each draw's count and changes by then
+
+    def add(self, pipeline: Any, workers: int) -> list[Any]:
+        """Return a pipeline's stages, with one more that this reading supplies."""
         stages = list(pipeline.pipeline)
+        shuffles = _shuffles_shards(stages)
         urls = _urls(pipeline)
-        shards = len(set(urls))
-        readers = count * ranks * workers
-        are_enough.append(shards >= readers)
-        if any(isinstance(stage, _Stage) for stage in stages):
-            continue
-        if shards < readers and warns:
-            log.warning(TOO_FEW, shards, count, ranks, workers, readers)
-        if getattr(source := stages[0], "deterministic", False) and hasattr(source, "seed"):
-            source.seed = mixed(source.seed, str(index))  # it draws with replacement
-        opened = _opened_at(stages)
-        stages.insert(opened, OwnPartFirst(urls, index, count))
-        for place in reversed(_splitters(stages[:opened], ranks)):
-            stages.insert(place, ByParts(urls, index, count, stages[place], ranks))
-        pipeline.pipeline = stages
-    return bool(are_enough) and all(are_enough)
+        urls = sorted(urls, key=os.path.basename) if shuffles else urls
+        is_split = _is_resampled(pipeline) or _places(stages, ("split_by_node",))
+        stage = NextShards(urls, *(own_rank() if is_split else (0, 1)))
+        seen = [shuffles, _beginning(urls[0]), *map(os.path.basename, urls)]
+        deck = deck_of(seen, equal_parts(len(urls), self._slot.count), False, "shards")
+        draw = Draw(deck, self._slot.index, 0)
+        draw.prefetch = stage.ranks * workers
+        self.draws.append(draw)
+        self._stages.append((stage, shuffles))
+        stages.insert(_opened_at(stages), stage)
+        for place in reversed(_places(stages, ("check_empty",))):  # a worker may get no shard
+            del stages[place]
+        return stages
+
+    def batches(self, loader: Any, begin: Begin) -> Iterator[Any]:
+        for stage, _ in self._stages:
+            stage.span.zero_()
+        return super().batches(loader, begin)
+
+    def open(self, loader: Any, begin: Begin, current: Pass) -> Iterator[Any]:
+        for index, (stage, _) in enumerate(self._stages):
+            start = -(-self.draws[index].seen // stage.ranks) * stage.ranks
+            count = -(-len(stage.urls) // (self.learners * stage.ranks)) * stage.ranks
+            stage.span[0] = start
+            stage.span[1] = ENDLESS if self._is_endless else start + count
+            stage.taken.zero_()
+            self._plan(index)
+        return begin()
+
+    def saw(self, current: Pass) -> None:
+        super().saw(current)
+        for index, (stage, _) in enumerate(self._stages):
+            draw = self.draws[index]
+            draw.seen = max(draw.seen, int(stage.taken[1].max()))
+            self._plan(index)
+
+    def _plan(self, index: int) -> None:
+        """Write the next shards of a hand into the ring, unless they are there."""
+        draw = self.draws[index]
+        if self._planned.get(index) == (draw.seen, draw.changes):
+            return
+        self._planned[index] = (draw.seen, draw.changes)
+        stage, shuffles = self._stages[index]
+        draw.places(draw.seen, draw.seen)
+        ranges = draw.hand.copy().places(draw.seen, draw.seen + 256 + 2 * draw.prefetch)
+        shards: list[int] = []
+        for number, part, places in within_parts(ranges, draw.deck.borders):
+            order = _order(len(stage.urls), self._slot.seed + number if shuffles else None)
+            shards += order[part :: len(draw.deck.parts)][places.start : places.stop]
+        counts = torch.arange(draw.seen, draw.seen + len(shards), device="cpu")
+        stage.plan[counts % PLANNED] = torch.tensor(shards, device="cpu")
 
 
-def parts_read(data: Any) -> float:
-    """Return how many learners' parts a staggered loader has read so far."""
-    stages = (stage for pipeline, _ in _pipelines(data) for stage in pipeline.pipeline)
-    counts = (float(stage.parts_read) for stage in stages if isinstance(stage, OwnPartFirst))
-    return max(counts, default=0.0)
+@functools.lru_cache(maxsize=4)
+def _order(count: int, seed: int | None) -> list[int]:
+    order = np.arange(count) if seed is None else np.random.default_rng(seed).permutation(count)
+    return list(order.tolist())
 
 
-def has_fixed_order(data: Any) -> bool:
-    """Return whether a pipeline has none of webdataset's ways to shuffle or resample its shards."""
-    return not all(_shuffles_shards(pipeline.pipeline) for pipeline, _ in _pipelines(data))
+def _beginning(url: str) -> bytes | str:
+    """Return what tells a shard from another site's of the same name."""
+    path = url.removeprefix("file:")
+    if not os.path.isfile(path):
+        return url.partition("?")[0]
+    with open(path, "rb") as file:
+        return file.read(SEEN_BYTES)
 
 
-def may_need_order(data: Any) -> bool:
-    """Return whether a script could rely on the order of the shards, as by counting samples."""
-    return has_fixed_order(data) or _is_sliced(data) or _has_own_stage(data)
+def dealt(data: Any, slot: Any, learners: int) -> tuple[Any, Reading] | None:
+    """Return a copy of a loader that reads the shards that the syncer deals, and its reading.
+
+    The result is None for other data, and if a slice or a stage of the script's chooses shards.
+
+    Args:
+        slot: the learner's `DataSlot`.
+        learners: among how many an epoch is divided.
+    """
+    found = [pipeline.pipeline for pipeline, _ in _pipelines(data)]
+    if not found or _is_sliced(data):
+        return None
+    for stages in found:
+        known = _places(stages, (*SPLITTERS, "shuffle"))
+        if hasattr(stages[0], "sources") or not set(range(1, _opened_at(stages))) <= set(known):
+            return None
+    reading = DealtShards(slot, learners, _repeats(data))
+    part = _divided(data, reading.add, learners)
+    return None if part is None else (part, reading)
 
 
-def _has_own_stage(data: Any) -> bool:
-    """Return whether a pipeline has a stage that the user wrote."""
-    stages = data.pipeline[1:] if is_pipeline(data) else []
-    homes = (getattr(_function_of(stage), "__module__", "") for stage in stages)
-    has_own = not all(home.startswith(("webdataset.", __name__)) for home in homes)
-    return has_own or any(map(_has_own_stage, _inside(data)[1]))
+def _repeats(data: Any) -> bool:
+    """Return whether a pass over the data may go on beyond its last shard."""
+    repeats = is_pipeline(data) and (data.repetitions != 1 or _is_resampled(data))
+    return repeats or any(map(_repeats, _inside(data)[1]))
+
+
+def _is_resampled(pipeline: Any) -> bool:
+    return hasattr(pipeline.pipeline[0], "nshards")
 
 
 def _shuffles_shards(stages: list[Any]) -> bool:
-    if getattr(stages[0], "seed", None) is not None or hasattr(stages[0], "sources"):
+    if getattr(stages[0], "seed", None) is not None or hasattr(stages[0], "nshards"):
         return True
     for place in _places(stages[: _opened_at(stages)], ("shuffle",)):
         # `shardshuffle=False` makes a stage too, with a buffer of that size.
@@ -184,56 +228,6 @@ def _shuffles_shards(stages: list[Any]) -> bool:
 def _opened_at(stages: list[Any]) -> int:
     """Return the place of the first stage that may take something else than shards' names."""
     return min(_places(stages, OPENERS), default=max(_places(stages, SPLITTERS), default=0) + 1)
-
-
-def _splitters(stages: list[Any], ranks: int) -> list[int]:
-    """Return the places of the stages that may deal the shards among this learner's readers."""
-    strides = {place: _stride(stages[place], ranks) for place in range(1, len(stages))}
-    if math.prod(filter(None, strides.values())) != ranks:
-        # A stage also chooses among sites or holds shards out, and must get the script's order.
-        return _places(stages, SPLITTERS)
-    return [place for place, stride in strides.items() if stride]
-
-
-def _copy_of(stage: Any) -> Any:
-    """Return a stage with its own counters.
-
-    `deepcopy` would share those of a closure, and copy all that a method's object can reach,
-    such as the Trainer and its model.
-    """
-    if isinstance(stage, MethodType) and not isinstance(stage.__self__, type):
-        attributes = {name: _own(value) for name, value in vars(stage.__self__).items()}
-        return MethodType(stage.__func__, copy_with(stage.__self__, **attributes))
-    if not isinstance(stage, FunctionType):
-        return copy.deepcopy(stage)
-    cells = tuple(CellType(_own(cell.cell_contents)) for cell in stage.__closure__ or ())
-    twin = FunctionType(stage.__code__, dict(stage.__globals__), None, stage.__defaults__, cells)
-    twin.__kwdefaults__ = stage.__kwdefaults__
-    return twin
-
-
-def _own(value: Any) -> Any:
-    is_state = isinstance(value, dict | list | set | random.Random)
-    return copy.copy(value) if is_state else value
-
-
-def _stride(stage: Any, readers: int) -> int:
-    """Try a copy of a stage. Return n if it passes on every n-th shard, and otherwise 0."""
-    # These shards have no URL, so a stage that would download them fails instead.
-    shards = [{"place": place} for place in range(PROBED * readers)]
-    places: list[int] = []
-    states = rng_states()
-    try:
-        tried = _copy_of(stage)
-        for shard in itertools.islice(getattr(tried, "run", tried)(iter(shards)), len(shards)):
-            places.append(shard["place"])
-    except Exception:  # it needs more than the order, so it does not deal in turn
-        return 0
-    finally:
-        restore_rng(states)
-    stride = places[1] - places[0] if len(places) > 1 else 0
-    is_regular = stride > 0 and places == list(range(places[0] % stride, len(shards), stride))
-    return stride if is_regular else 0
 
 
 def divide(data: Any, index: int, count: int, ranks: int, loader_workers: int) -> Any:
@@ -251,7 +245,7 @@ def divide(data: Any, index: int, count: int, ranks: int, loader_workers: int) -
     for pipeline, workers in found:
         shards = len(set(_urls(pipeline)))
         readers = count * ranks * workers
-        is_dealt = not hasattr(pipeline.pipeline[0], "nshards")  # else each reader draws its own
+        is_dealt = not _is_resampled(pipeline)  # else each reader draws its own
         is_one_pass = pipeline.repetitions == 1
         divides_evenly = shards % (count * ranks) == 0
         is_uneven = ranks > 1 and is_one_pass and not divides_evenly
@@ -261,7 +255,12 @@ def divide(data: Any, index: int, count: int, ranks: int, loader_workers: int) -
         if shards < count or (is_dealt and (lacks_shards or is_uneven)):
             log.warning(BY_SAMPLES, shards, count, ranks, workers, readers)
             return None
-    part = _divided(data, index, count)
+
+    def with_own_part(pipeline: Any, workers: int) -> list[Any]:
+        source, *stages = pipeline.pipeline
+        return [source, OwnPart(_urls(pipeline), index, count), *stages]
+
+    part = _divided(data, with_own_part, count)
     # webdataset's `check_empty` would fail in a worker that rests.
     for pipeline, workers in _pipelines(part, max(1, loader_workers)):
         if len(set(_urls(pipeline))) < count * ranks * workers:
@@ -286,26 +285,33 @@ def is_pipeline(data: Any) -> bool:
 
 def _is_sliced(data: Any) -> bool:
     """Return whether samples are chosen by their position in shards that are not resampled."""
-    if all(hasattr(pipeline.pipeline[0], "nshards") for pipeline, _ in _pipelines(data)):
+    if all(_is_resampled(pipeline) for pipeline, _ in _pipelines(data)):
         return False
     has_slice = is_pipeline(data) and bool(_places(data.pipeline, ("islice",)))
     return has_slice or any(map(_is_sliced, _inside(data)[1]))
 
 
-def _divided(data: Any, index: int, count: int) -> Any:
-    """Return a copy with an `OwnPart` after each list of shards; None if a source has no shards."""
+def _divided(
+    data: Any, stages_of: Callable[[Any, int], list[Any]], count: int, workers: int = 1
+) -> Any:
+    """Return a copy whose pipelines have other stages, and whose epochs are divided by `count`.
+
+    The result is None if a source has no shards.
+    """
     name, inner = _inside(data)
-    if urls := _urls(data):
-        inner = [*inner, OwnPart(urls, index, count)]
+    workers = max(workers, getattr(data, "num_workers", 0))
+    if _urls(data):
+        inner = stages_of(data, workers)
     else:
-        inner = [_divided(part, index, count) for part in inner]
+        inner = [_divided(part, stages_of, count, workers) for part in inner]
+        inner += data.pipeline[1:] if name == "pipeline" else []
     if not inner or any(part is None for part in inner):
         return None
     if name != "pipeline":
         return copy_with(data, **{name: inner if name == "datasets" else inner[0]}, _iterator=None)
     lengths = {key: vars(data).get(key, 0) for key in ("nsamples", "size")}  # of an epoch
     lengths = {key: -(-length // count) for key, length in lengths.items() if length > 0}
-    return copy_with(data, pipeline=[*inner, *data.pipeline[1:]], **lengths)
+    return copy_with(data, pipeline=inner, **lengths)
 
 
 def _pipelines(data: Any, workers: int = 1) -> Iterator[tuple[Any, int]]:

@@ -1,4 +1,4 @@
-"""Lets a learner see the passes over a `DataLoader`, and choose their indices.
+"""Lets a learner see the passes over a loader, and choose their length and their indices.
 
 torch has no hooks for that, so the loader's class is replaced by a subclass while it is watched.
 Copies and pickles of a watched loader are not watched.
@@ -8,27 +8,14 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from collections.abc import Iterator
+from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
-from dd_lightning.learner.loaders import length_of
+from dd_lightning.learner.data.passes import Reading
 
-Begin = Callable[[], Iterator[Any]]
-
-
-class Watcher(Protocol):
-    """Takes part in each pass over a loader."""
-
-    def batches(self, loader: Any, begin: Begin) -> Iterator[Any]:
-        """Return the iterator of a new pass. `begin` returns the loader's own."""
-
-    def indices(self, loader: Any, sampler: Any) -> Iterator[Any]:
-        """Return the indices of the pass that was begun last."""
-
-
-_WATCHERS: weakref.WeakKeyDictionary[Any, Watcher] = weakref.WeakKeyDictionary()
+_READINGS: weakref.WeakKeyDictionary[Any, Reading] = weakref.WeakKeyDictionary()
 
 
 def base_of(loader: Any) -> Any:
@@ -37,29 +24,36 @@ def base_of(loader: Any) -> Any:
 
 
 def can_watch(loader: Any) -> bool:
-    """Return whether a loader draws a known number of batches by their indices.
+    """Return whether the object is one of torch's loaders or streams."""
+    return isinstance(base_of(loader), DataLoader | IterableDataset)
 
-    One that saves its own state is left alone, since it needs its sampler's own iterator.
-    """
+
+def has_indices(loader: Any) -> bool:
+    """Return whether a loader draws its samples by their indices."""
     base = base_of(loader)
-    is_plain = isinstance(base, DataLoader) and not hasattr(base, "load_state_dict")
-    return is_plain and length_of(loader) > 0
+    return isinstance(base, DataLoader) and not isinstance(base.dataset, IterableDataset)
 
 
-def watch(loader: Any, watcher: Watcher) -> None:
-    """Have the watcher take part in the loader's passes."""
-    kind: Any = type(loader)
+def reading_of(loader: Any) -> Reading | None:
+    """Return the reading that watches a loader, if there is one."""
+    return _READINGS.get(base_of(loader)) if can_watch(loader) else None
+
+
+def watch(loader: Any, reading: Reading) -> None:
+    """Have a reading take part in the loader's passes."""
+    base = base_of(loader)
+    kind: Any = type(base)
     if not hasattr(kind, "_unwatched_class"):
-        _set_class(loader, _subclass(kind))
-    _WATCHERS[loader] = watcher
+        set_class(base, _subclass(kind))
+    _READINGS[base] = reading
 
 
-def release(watcher: Watcher) -> None:
-    """Give the watcher's loaders their own classes back."""
-    for loader in [loader for loader, its in _WATCHERS.items() if its is watcher]:
-        del _WATCHERS[loader]
+def release(position: object) -> None:
+    """Give the loaders that a learner has taken their own classes back."""
+    for loader in [loader for loader, its in _READINGS.items() if its.position is position]:
+        del _READINGS[loader]
         if "_unwatched_class" in vars(type(loader)):  # else somebody has derived from it since
-            _set_class(loader, loader._unwatched_class)
+            set_class(loader, loader._unwatched_class)
 
 
 @functools.cache
@@ -68,9 +62,9 @@ def _subclass(kind: Any) -> type:
         _unwatched_class = kind
 
         def __iter__(self) -> Iterator[Any]:
-            begin: Begin = super().__iter__
-            watcher = _WATCHERS.get(self)
-            return begin() if watcher is None else watcher.batches(self, begin)
+            begin = super().__iter__
+            reading = _READINGS.get(self)
+            return begin() if reading is None else reading.batches(self, begin)
 
         @property
         def _index_sampler(self) -> Any:
@@ -91,7 +85,7 @@ def _subclass(kind: Any) -> type:
 WatchedLoader = _subclass(DataLoader)
 
 
-def _set_class(loader: Any, kind: type) -> None:
+def set_class(loader: Any, kind: type) -> None:
     """Bypass `__setattr__`, in which Lightning records assignments to repeat them on copies."""
     object.__setattr__(loader, "__class__", kind)
 
@@ -103,15 +97,21 @@ class _Indices:
         self._loader = weakref.ref(loader)  # a cycle would keep persistent workers alive
         self._sampler = sampler
 
+    @property
+    def _reading(self) -> Reading | None:
+        return reading_of(self._loader())
+
     def __len__(self) -> int:
-        return len(self._sampler)
+        whole = len(self._sampler)
+        return whole if self._reading is None else self._reading.length(whole)
 
     def __iter__(self) -> Iterator[Any]:
-        loader = self._loader()
-        watcher = None if loader is None else _WATCHERS.get(loader)
-        return iter(self._sampler) if watcher is None else watcher.indices(loader, self._sampler)
+        reading = self._reading
+        if reading is None or reading.latest is None:
+            return iter(self._sampler)
+        return reading.indices(self._loader(), self._sampler, reading.latest)
 
     def __getattr__(self, name: str) -> Any:
-        if name == "_sampler":
+        if name in ("_sampler", "state_dict", "load_state_dict"):  # its place is the reading's
             raise AttributeError(name)
         return getattr(self._sampler, name)

@@ -115,7 +115,9 @@ class Joining:
         if group is not None:
             require_same_tensors(values.infos, group)
         if group is not None and not group.leads:
-            return FollowingSession(values, group, self._runtime.now, self._data_position)
+            following = FollowingSession(values, group, self._runtime.now, self._data_position)
+            following.bound = self.bound
+            return following
         if self.adapter.runtime is None:
             keep_from_forks()  # a loader's workers would keep every old version of the weights
             if problem := about_unusable_gpus():

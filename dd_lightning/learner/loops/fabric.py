@@ -31,8 +31,12 @@ from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import MOST_SKIPPED, Adapter
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.counting import batch_of
+from dd_lightning.learner.data.dividing import for_training
+from dd_lightning.learner.data.passes import Reading
 from dd_lightning.learner.data.preparing import one_at_a_time
+from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.slots import ask_slot
+from dd_lightning.learner.data.watched import reading_of
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import of_rank_zero
 from dd_lightning.learner.learner import Learner
@@ -121,7 +125,8 @@ class FabricStrategy:
         self._batch: Any = None  # inputs of the first forward pass since the last backward pass
         self._passes_in_step: int | None = None  # backward passes, while a closure may run
         self._evaluations = self._start_step = 0
-        self._shards = self.options.data == "shard"
+        self._readings: list[Reading] = []  # of the loaders that were set up
+        self._is_for_validation = False  # those that are set up now
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the strategy for spawned ranks by its two base classes.
@@ -131,7 +136,7 @@ class FabricStrategy:
         """
         state = dict(vars(self))
         if self._modules:
-            lists = ("_modules", "_optimizers", "_schedulers", "_stepped", "_loaders")
+            lists = ("_modules", "_optimizers", "_schedulers", "_stepped", "_loaders", "_readings")
             state |= {name: [] for name in lists} | {"options": self.options.for_copies()}
             state |= dict.fromkeys(("_learner", "_restored", "_batch"))
         return _bare, type(self).__bases__, state
@@ -179,13 +184,13 @@ class FabricStrategy:
 
     @contextlib.contextmanager
     def unsharded(self) -> Iterator[None]:
-        """Exempt loaders that are set up in this block from `data="shard"`, as validation needs."""
-        before = self._shards
-        self._shards = False
+        """Leave the loaders whole that are set up in this block, as a validation needs."""
+        before = self._is_for_validation
+        self._is_for_validation = True
         try:
             yield
         finally:
-            self._shards = before
+            self._is_for_validation = before
 
     # ------------------------------------------------------------------ setting up
 
@@ -298,34 +303,37 @@ class FabricStrategy:
         learner.use(self._optimizers, self._schedulers, begins_at=begins_at)
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        """Set up a loader, and divide it under `data="shard"`.
-
-        When the loader is first iterated, the learner joins and gives it an order of its own.
-        """
-        if self._shards and self.options.identity.syncer:
-            slot = ask_slot(self.options) if self._learner is None else self._learner._slot
-            dataloader = slot.shard(dataloader)
+        """Set up a loader whose samples are dealt. The learner joins when one is first iterated."""
         loader = self._inner.process_dataloader(dataloader)
-        kind = type(loader)
-        if self._learner is None or not self._learner.own_steps:
+        learner = self._learner
+        if not self.options.identity.syncer or (learner is not None and learner.has_finished):
+            return loader
+        if not self._is_for_validation:
+            slot = DataSlot(0, 1)
+            if self.options.deals or hasattr(loader, "dealt"):
+                slot = ask_slot(self.options) if learner is None else learner.slot
+            # A loop's `max_steps` may have been counted in whole epochs.
+            divides = self._max_steps is None
+            loader = for_training(
+                loader, self.options, slot, divides=divides, copies=True, beside=self._readings
+            )
+        if learner is None or not learner.own_steps:
             self._loaders.append(loader)
-
-        def iterate(loader: Any) -> Iterator[Any]:
-            if self._trains and self.options.identity.syncer:
-                _set_class(loader, kind)
-                for known in self._loaders:
-                    self.learner.data_position.expect(known)
-                self.learner.reseed(loader)
-                return iter(loader)
-            return kind.__iter__(loader)  # type: ignore[no-any-return]
-
-        def reduce(loader: Any) -> tuple[Any, ...]:
-            """Pickle the loader as its original class: pickle cannot name one made at runtime."""
-            return object.__new__, (kind,), loader.__getstate__()
-
-        hooks = {"__iter__": iterate, "__reduce__": reduce}
-        _set_class(loader, type(kind.__name__, (kind,), hooks))
+        if self._is_for_validation:
+            return loader
+        if learner is not None and learner.counter is not None:
+            learner.take(loader)
+        elif (reading := reading_of(loader)) is not None:
+            reading.before_pass = self._take_loaders
         return loader
+
+    def _take_loaders(self) -> None:
+        """Join, and let the loaders that were set up so far take part."""
+        if self._trains:
+            for loader in self._loaders:
+                if (reading := reading_of(loader)) is not None:
+                    reading.before_pass = None
+                    self.learner.take(loader)
 
     @property
     def _trained(self) -> list[nn.Module]:
@@ -383,7 +391,6 @@ class FabricStrategy:
                     learner.pause()
         elif self._batch is None and self._trains:
             self._start()
-            self.learner._count_skipped_batches()
             self._batch = batch_of(*inputs)
         return convert_input(inputs)
 
@@ -396,6 +403,7 @@ class FabricStrategy:
         self._evaluations = 0
         if learner.counter is None:
             learner.join()
+            self._take_loaders()
             self._plan(learner)
             learner.start()
         if len(self._loaders) > 1:  # the longest is for training
@@ -587,15 +595,6 @@ def _write_file(checkpoint: Any, path: Any, storage_options: Any = None) -> None
     if storage_options is not None:
         raise TypeError("`storage_options` needs a `CheckpointIO` of your own.")
     checkpoints.write_file(checkpoint, Path(path))
-
-
-def _set_class(loader: Any, kind: type) -> None:
-    """Set the loader's class, bypassing its `__setattr__`.
-
-    Under `fabric.launch(function)` a plain assignment would be recorded in the loader, to be
-    pickled with it and repeated on its copies.
-    """
-    object.__setattr__(loader, "__class__", kind)
 
 
 def _optimizer_of(scheduler: Any) -> Any:

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.data import IterableDataset
 from torch.utils.hooks import RemovableHandle
 from transformers import Trainer, TrainerCallback
 
@@ -19,8 +20,10 @@ from dd_lightning.learner.announcement import START_HOOK
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.checks.foreign_weights import DEEPSPEED
 from dd_lightning.learner.counting import batch_of
-from dd_lightning.learner.data.sharding import is_shard, shard_dataset
+from dd_lightning.learner.data.dividing import for_training
+from dd_lightning.learner.data.sharding import shard_dataset
 from dd_lightning.learner.data.slots import as_on_rank_zero, ask_slot
+from dd_lightning.learner.data.watched import reading_of
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import of_rank_zero
 from dd_lightning.learner.learner import Learner
@@ -59,7 +62,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self.options = Options.of(syncer, learner, **options)
         self._learner: Learner | None = None
         self._folder = ""  # the `output_dir` that it has chosen
-        self._is_divided = False  # the training data
+        self._makes_loader = False  # for training
         self._exit: Terminated | None = None  # after SIGTERM, until the Trainer has saved
         self._hook: RemovableHandle | None = None
 
@@ -84,7 +87,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self.learner.load_global(module)
 
     def on_init_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        """Choose the output folder, and arrange to shard the data under `data="shard"`.
+        """Choose the output folder, and arrange to divide the data.
 
         This must happen before the Trainer looks for a checkpoint and counts its steps.
         """
@@ -92,8 +95,6 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self._choose_folder(args)
         if trainer := locals_of_caller(Trainer).get("self"):
             trainer.train = functools.partial(_train, trainer, Path(given))
-        if self.options.data == "shard":
-            trainer = _calling_trainer()
             make = trainer.get_train_dataloader
             trainer.get_train_dataloader = functools.partial(self._divided_loader, trainer, make)
 
@@ -104,32 +105,30 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         args.output_dir = self._folder
 
     def _divided_loader(self, trainer: Any, make: Callable[[], Any]) -> Any:
-        """Build the training loader from this learner's part of the data set.
-
-        The data set is divided rather than the loader, so that any sampler works unchanged.
-        """
+        """Build the training loader. A stream is divided before accelerate wraps it."""
+        if not (self.options.deals and self.options.identity.syncer):
+            return make()
+        self._makes_loader = True
         whole = trainer.train_dataset
         learner = self._learner
         has_joined = learner is not None and learner.session is not None
-        slot = self.learner._slot if has_joined else ask_slot(self.options)
-        trainer.train_dataset = shard_dataset(whole, slot, trainer.args.dataloader_num_workers)
+        slot = self.learner.slot if has_joined else ask_slot(self.options)
+        options = self.options
+        if options.data == "shard" and isinstance(whole, IterableDataset):
+            trainer.train_dataset = shard_dataset(whole, slot, trainer.args.dataloader_num_workers)
+            options = dataclasses.replace(options, data="none")
         try:
-            loader = make()
+            return for_training(make(), options, slot)
         finally:
             trainer.train_dataset = whole
-        self._is_divided = (
-            slot.count == 1 or is_shard(whole) or getattr(loader, "dataset", None) is not whole
-        )
-        return loader
 
     def _adapter(self, args: Any, parts: dict[str, Any]) -> Adapter:
         options = self.options
         model = parts["model"]
-        if options.data == "shard" and not self._is_divided:
+        if options.data == "shard" and not self._makes_loader:
             raise SettingError(
-                'data="shard" needs the callback in `Trainer(callbacks=[...])`, and a loader that '
-                'is made of `trainer.train_dataset`. Else use data="seed" with '
-                "`dd_lightning.data_slot().shard(dataset)`."
+                'data="shard" needs the callback in `Trainer(callbacks=[...])`. Else use '
+                'data="seed", which keeps whole epochs.'
             )
         if options.tokenizer is None:
             options = dataclasses.replace(options, tokenizer=parts.get("processing_class"))
@@ -162,28 +161,28 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             own = state.stateful_callbacks.get(CHECKPOINT_KEY, {})
             learner.load_state_dict(own)
         learner.join()
-        if state.global_step:
-            self._choose_who_skips(args)
         if state.global_step and learner.restored.get("learner") == self.options.identity.learner:
             # the Trainer restores the random states that go with this seed
             learner.streams.keep(own.get("seed"))
         at_end_of_script(learner.leave)  # the Trainer tells its callbacks of no exception
-        learner.has_own_part = self._is_divided
         learner.reseed(parts["train_dataloader"])
+        if state.global_step:
+            self._choose_who_skips(args, parts["train_dataloader"])
         trainer = locals_of_caller(Trainer).get("self")
         learner.data_report.hold_out(getattr(trainer, "eval_dataset", None))
         if learner.show_global_weights() and self.options.start_weights == "auto" and trainer:
             self._warn_of_start_hooks(trainer.callback_handler.callbacks)
         self._stop_watching()
 
-    def _choose_who_skips(self, args: Any) -> None:
+    def _choose_who_skips(self, args: Any, loader: Any) -> None:
         """Let a resumed Trainer find its place in the data by its step, wherever that is right.
 
-        It is not once a restart without a checkpoint has moved the data, since the Trainer counted
-        its steps from 0 again.
+        It is not if the data is dealt. Nor is it once a restart without a checkpoint has moved the
+        data, since the Trainer counted its steps from 0 again.
         """
         position = self.learner.data_position
-        if position.loader.was_moved:
+        reading = reading_of(loader)
+        if position.loader.was_moved or (reading is not None and reading.draws):
             args.ignore_data_skip = True
         elif not args.ignore_data_skip:
             position.leave_to_script()
@@ -307,10 +306,3 @@ def _train(trainer: Any, shared: Path, *args: Any, **kwargs: Any) -> Any:
     if RESUME in kwargs:
         kwargs[RESUME] = resumed(kwargs[RESUME])
     return type(trainer).train(trainer, *map(resumed, args[:1]), *args[1:], **kwargs)
-
-
-def _calling_trainer() -> Any:
-    """Find the Trainer in the call stack, since callbacks are given only its parts."""
-    if (trainer := locals_of_caller(Trainer).get("self")) is not None:
-        return trainer
-    raise SettingError('data="shard" needs a transformers.Trainer to call this callback.')

@@ -17,7 +17,6 @@ from dd_lightning.learner.checkpoints import restore_rng
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.data.passes import Place
 from dd_lightning.learner.learner import Learner
-from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.loops.trainer_late import may_skip_epochs, set_epoch
 
 NOT_RESUMABLE = "You're resuming from a checkpoint that ended before the epoch ended"  # Lightning's
@@ -53,7 +52,7 @@ def go_on(trainer: Any, learner: Learner) -> FirstBatch | None:
     loop = trainer.fit_loop
     position = learner.data_position
     limit = position.limit = trainer.num_training_batches
-    places = position.places(max(loop._combined_loader.flattened, key=length_of))
+    places = position.places() if position.has_watched_loader else None
     is_restart = learner.has_checkpoint or learner.welcome.data_position > 0
     is_left = is_restart and trainer.strategy.reduce_boolean_decision(places is None, all=False)
     if is_left and places is not None:

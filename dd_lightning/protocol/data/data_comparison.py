@@ -1,4 +1,4 @@
-"""Warns at the start of a run if the learners' data would spoil the model or its validation.
+"""Refuses a learner, or warns, if the learners' data would spoil the model or its validation.
 
 Each learner sends *sketches*: the smallest checksums of its samples, as in MinHash. Two sketches
 can be compared only up to the smaller of their largest checksums, which is `known_upto` below.
@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dd_lightning.protocol.members import Member
-from dd_lightning.protocol.messages import BY_STEPS, DataSummary
+from dd_lightning.protocol.messages import BY_STEPS, DataSummary, DataVerdict
 from dd_lightning.protocol.run_state import SyncerPlugin
 
 COMPARED = 8  # earlier learners with which each one is compared
@@ -29,13 +29,18 @@ UNEQUAL = (
 )
 LEAKED = (
     "learner {0} seems to hold out samples that learner {1} trains on ({2} of {3} compared), so "
-    "its validation will look too good. Unless their data sets differ, give the split a seed: "
-    "`random_split(data, lengths, generator=torch.Generator().manual_seed(0))`"
+    "its validation would look too good: give the split a seed, as in `random_split(data, lengths, "
+    'generator=torch.Generator().manual_seed(0))`, or pass data="none" if this is intended'
 )
-NOT_ONE_WHOLE = (
-    'learners {0} and {1} seem to have different data sets, and data="shard" gives each only a '
-    "part of its own, so the rest may never be trained on. If the script divides the data itself, "
-    'or each site has its own, use data="seed"'
+OWN_DATA = (
+    "learner {0} has other data than learner {1}, or another order of it, and its training counts "
+    'epochs. An epoch is divided among the learners: pass data="seed" to keep it whole, '
+    'or data="none" if the script divides the data itself'
+)
+SAME_STREAM = (
+    "learners {0} and {1} read the same stream, so they would train on the same batches. Pass "
+    'data="shard" for every M-th sample, or give each its own files, as `files[slot.index :: '
+    'slot.count]` with `slot = dd_lightning.data_slot()`. data="none" allows equal batches'
 )
 # Independent orders of one data set share at most half of their first halves, and do not correlate.
 LEAST_COMMON = 0.6
@@ -47,13 +52,8 @@ LEAST_COMPARED = 16
 SAME_SAMPLES = (
     "learners {0} and {1} train on the same samples ({2:.0%} of their first {3}), so one of them "
     "adds little. Give each its own files, as `files[slot.index :: slot.count]` with `slot = "
-    'dd_lightning.data_slot()`, and the default data="seed". In a plain loop, a webdataset only '
+    "dd_lightning.data_slot()`. In a plain loop, a webdataset only "
     "needs `loader = learner.prepare(loader)`"
-)
-SAME_INDICES = (
-    "learners {0} and {1} train on the same samples if they have one data set: their samplers have "
-    "kept the script's seed, since they seemed to divide the data, but {2:.0%} of their indices "
-    "are equal. Pass own_order=True for a seed for each learner, or own_order=False to keep it"
 )
 
 
@@ -62,7 +62,7 @@ class DataComparison(SyncerPlugin):
 
     def __init__(self) -> None:
         self.handlers = {DataSummary: self._compare}
-        self._earlier: deque[tuple[str, bool, DataSummary]] = deque(maxlen=COMPARED)
+        self._earlier: deque[tuple[Member, bool, DataSummary]] = deque(maxlen=COMPARED)
         self._streams: dict[tuple[int, int], deque[tuple[str, Sequence[int]]]] = {}
 
     def _compare(self, member: Member, own: DataSummary, _: Any, now: float) -> None:
@@ -73,24 +73,35 @@ class DataComparison(SyncerPlugin):
         by_steps = member.bound == BY_STEPS and not own.steps
         if by_steps:
             own = replace(own, steps=member.join.max_steps or 0, batches=0)
-        for other, other_by_steps, theirs in self._earlier:
-            if other == name:
-                continue
+        others = [row for row in self._earlier if row[0].data_slot != member.data_slot]
+        faults = (self._fault(name, own, other.learner, theirs) for other, _, theirs in others)
+        fault = next(filter(None, faults), "")
+        if own.asks:
+            self.run.say(member.session, DataVerdict(member.generation, fault and f"{fault}."))
+        if fault:
+            self.run.warn_once(f"data of {name}" if own.asks else "data", fault)
+        if fault and own.asks:
+            return
+        self.run.withdraw(f"data of {name}")
+        for other, other_by_steps, theirs in others:
             if not (by_steps and other_by_steps):  # their `max_steps` were compared at the join
-                self._compare_lengths(name, own, other, theirs)
-            in_both = len({*own.whole} & {*theirs.whole})
-            if 2 * in_both < min(len(own.whole), len(theirs.whole)):
-                self.run.warn_once("not one whole", NOT_ONE_WHOLE.format(other, name))
-            self._find_leak(name, own, other, theirs)
-            self._find_leak(other, theirs, name, own)
-        self._earlier.append((name, by_steps, own))
+                self._compare_lengths(name, own, other.learner, theirs)
+        self._earlier.append((member, by_steps, own))
+
+    def _fault(self, name: str, own: DataSummary, other: str, theirs: DataSummary) -> str:
+        """Return why two learners cannot train together as their script means it, or ""."""
+        if own.first_batch and own.first_batch == theirs.first_batch:
+            return SAME_STREAM.format(other, name)
+        leak = _leak(name, own, other, theirs) or _leak(other, theirs, name, own)
+        if not leak and theirs.decks and not all(map(self.run.dealer.is_shared, own.decks)):
+            return OWN_DATA.format(name, other)
+        return leak
 
     def _compare_streams(self, name: str, own: DataSummary) -> None:
         earlier = self._streams.setdefault((own.doublings, own.field), deque(maxlen=COMPARED))
         for other, theirs in earlier:
             if other != name and (share := repeated_share(own.drawn, theirs, own.is_part)):
-                advice = SAME_SAMPLES if own.doublings else SAME_INDICES  # of a sampler
-                text = advice.format(other, name, share, 1 << own.doublings)
+                text = SAME_SAMPLES.format(other, name, share, 1 << own.doublings)
                 self.run.warn_once("same batches", text)
         earlier.append((name, own.drawn))
 
@@ -106,12 +117,13 @@ class DataComparison(SyncerPlugin):
             text = UNEQUAL.format(name, lengths[0], other, lengths[1], **words)
             self.run.warn_once("unequal lengths", text)
 
-    def _find_leak(self, name: str, own: DataSummary, other: str, theirs: DataSummary) -> None:
-        known_upto = max(theirs.trained, default=-1)
-        compared = {key for key in own.held_out if key <= known_upto}
-        leaked = len(compared.intersection(theirs.trained))
-        if leaked >= max(LEAST_LEAKED, LEAST_SHARE * len(compared)):
-            self.run.warn_once("leaked split", LEAKED.format(name, other, leaked, len(compared)))
+
+def _leak(name: str, own: DataSummary, other: str, theirs: DataSummary) -> str:
+    known_upto = max(theirs.trained, default=-1)
+    compared = {key for key in own.held_out if key <= known_upto}
+    leaked = len(compared.intersection(theirs.trained))
+    is_leak = leaked >= max(LEAST_LEAKED, LEAST_SHARE * len(compared))
+    return LEAKED.format(name, other, leaked, len(compared)) if is_leak else ""
 
 
 def repeated_share(own: Sequence[int], theirs: Sequence[int], is_part: bool) -> float:

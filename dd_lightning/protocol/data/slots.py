@@ -1,7 +1,7 @@
-"""Gives each learner a data slot, which is its part of the training data.
+"""Gives each learner a data slot, which is where it begins in each pass over the data.
 
-A newcomer gets a free slot, or else that of a learner which is gone, or else it shares the data of
-another learner. Slot n + k of a run with n slots has the data of slot k, with its own position.
+A newcomer gets a free slot, or else that of a learner which is gone, or else one beyond the
+plan. Slot n + k of a run with n slots has the part of slot k. Dealt data is read once all the same.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ class DataSlots:
 
     def __init__(self, run: RunState) -> None:
         self.run = run
-        self._promised: dict[str, int] = {}  # slots of learners that have not joined yet
+        # The slots of learners that have not joined yet, or only after the syncer's checkpoint.
+        known = {*run.arrivals.generations, *run.arrivals.slots.values()}
+        logged = {slot: name for name, slot in run.start.slots.items() if not {name, slot} & known}
+        self._promised = {name: slot for slot, name in logged.items()}
         self._queue: dict[str, float] = {}  # when each waiting newcomer asked last, by arrival
 
     def promise(self, session: str, join: Join, now: float) -> None:
@@ -44,7 +47,9 @@ class DataSlots:
                 name: promised for name, promised in self._promised.items() if promised != slot
             }
             self._promised = others | {join.learner: slot}
-        given = SlotGiven(run_id=run.run_id, index=slot % count, count=count, seed=run.config.seed)
+        given = SlotGiven(
+            run.run_id, slot % count, count, run.config.seed, run.config.learners or 0
+        )
         run.say(session, given)
 
     def give(self, join: Join, now: float) -> bool:
@@ -75,26 +80,17 @@ class DataSlots:
         elif _is_reading(join) and had_another_reader:
             run.note(
                 f"learner {join.learner} is back after a newcomer has taken its data slot. It goes "
-                "on where it was, so the batches that both have read are trained twice"
+                "on where it was, so batches that both have read may be trained twice"
             )
         return True
 
     def _say_that_it_shares(self, learner: str, slot: int) -> None:
         run = self.run
         count = run.config.num_data_slots
-        shares = f"unless it has data of its own, it repeats that of slot {slot % count}"
-        if run.attendance.is_added(learner):  # `add-site` has warned where that matters
-            run.note_once(f"learner {learner} was added beside {count} others: {shares}")
-            return
-        cause = (
-            "has lost its data slot to a newcomer"
-            if learner in run.arrivals.generations
-            else "was not planned"
-        )
-        run.warn_once(
-            f"shares {slot}",
-            f"learner {learner} {cause}, and all {count} data slots are taken: {shares}. A run "
-            "that begins with a higher algorithm.max_learners keeps data for more learners",
+        cause = "has lost its data slot" if learner in run.arrivals.generations else "was added"
+        run.note_once(
+            f"learner {learner} {cause}, and all {count} data slots are taken. If the script "
+            f"divides its data by `data_slot()`, it repeats that of slot {slot % count}"
         )
 
     def retry_s(self, now: float) -> float:

@@ -1,4 +1,4 @@
-"""A seeded batch sampler differs between learners at any batch size."""
+"""A seeded batch sampler is divided between the learners at any batch size."""
 
 import random
 
@@ -25,7 +25,7 @@ def main():
 
 def check(first, second, log):
     for a, b in zip(first, second, strict=True):
-        assert sorted(a) == sorted(b) == toy.ALL and a != b
+        assert sorted(a + b) == toy.ALL and len(a) == len(b)
 
 
 if __name__ == "__main__":

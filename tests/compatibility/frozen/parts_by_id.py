@@ -18,7 +18,7 @@ class Seeded(Sampler):
 
 
 def main():
-    return [toy.fit(DataLoader(toy.ALL, 16, sampler=Seeded(toy.me(), 2)))]
+    return [toy.fit(DataLoader(toy.ALL, 16, sampler=Seeded(toy.me(), 2)), "seed")]
 
 
 def check(first, second, log):

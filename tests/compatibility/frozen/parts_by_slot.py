@@ -23,7 +23,9 @@ def main():
     slot = dd_lightning.data_slot()
     samplers = Seeded(slot.index, slot.count), DistributedSampler(toy.ALL, slot.count, slot.index)
     return toy.loop(
-        slot.shard(toy.loader()), *(DataLoader(toy.ALL, 16, sampler=one) for one in samplers)
+        slot.shard(toy.loader()),
+        *(DataLoader(toy.ALL, 16, sampler=one) for one in samplers),
+        data="none",
     )
 
 

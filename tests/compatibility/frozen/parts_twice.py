@@ -12,8 +12,7 @@ def main():
 
 
 def check(first, second, log):
-    warnings = [line for line in log.splitlines() if "WARNING" in line]
-    assert sorted(first + second) == toy.ALL or any("data slot" in one for one in warnings)
+    assert sorted(first + second) == toy.ALL or "has other data than" in log
 
 
 if __name__ == "__main__":

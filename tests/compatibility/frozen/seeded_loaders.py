@@ -1,4 +1,4 @@
-"""Seeded loaders of torch give each learner all samples in its own order."""
+"""Seeded loaders of torch are divided between the learners."""
 
 import torch
 import toy
@@ -19,7 +19,7 @@ def main():
 
 def check(first, second, log):
     for a, b in zip(first, second, strict=True):
-        assert sorted(a) == sorted(b) == toy.ALL and a != b
+        assert sorted(a + b) == toy.ALL and len(a) == len(b)
 
 
 if __name__ == "__main__":

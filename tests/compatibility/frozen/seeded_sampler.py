@@ -1,4 +1,4 @@
-"""A sampler with its own seed gives each learner its own order."""
+"""A sampler with its own seed is divided between the learners."""
 
 import numpy as np
 import toy
@@ -23,7 +23,7 @@ def main():
 
 def check(first, second, log):
     for a, b in zip(first, second, strict=True):
-        assert sorted(a) == sorted(b) == toy.ALL and a != b
+        assert sorted(a + b) == toy.ALL and len(a) == len(b)
 
 
 if __name__ == "__main__":

@@ -79,9 +79,10 @@ def loader():
     return DataLoader(ALL, 16, shuffle=True)
 
 
-def fit(batches, data="seed"):
+def fit(batches, data="auto"):
     """Return the samples of one epoch under the Trainer."""
-    trainer(data).fit(module := Module(), batches)
+    together = pl.callbacks.LambdaCallback(on_train_start=lambda *_: meet("joined"))
+    trainer(data, callbacks=[together]).fit(module := Module(), batches)
     return module.net.seen
 
 
@@ -90,6 +91,7 @@ def loop(*loaders, **options):
     net, seen = Net(), []
     optimizer = torch.optim.SGD(net.parameters(), lr=PEAK)
     with dd_lightning.Learner(net, optimizer, **options) as learner:
+        meet("joined")
         for one in loaders:
             for batch in learner.prepare(one):
                 optimizer.zero_grad()
@@ -114,9 +116,10 @@ def check_continued(first, second):
 
 
 def shards(count=16):
-    names = [f"copy-{me()}-{number:02}.tar" for number in range(count)]
+    Path(f"copy-{me()}").mkdir(exist_ok=True)
+    names = [f"copy-{me()}/{number:02}.tar" for number in range(count)]
     for number, name in enumerate(names):
-        with wds.TarWriter(name) as writer:
+        with wds.TarWriter(name, mtime=0) as writer:
             for row in ALL[number::count]:
                 writer.write({"__key__": str(row), "txt": str(row)})
     return names

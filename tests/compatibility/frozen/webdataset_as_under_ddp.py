@@ -1,4 +1,4 @@
-"""Each learner reads all shards, but not those that the other one is reading."""
+"""The shards of a pipeline are divided between the learners."""
 
 import toy
 import webdataset as wds
@@ -19,8 +19,7 @@ def main():
 
 
 def check(first, second, log):
-    assert sorted(first) == sorted(second) == toy.ALL
-    assert not set(first[:64]) & set(second[:64])
+    assert sorted(first + second) == toy.ALL
 
 
 if __name__ == "__main__":

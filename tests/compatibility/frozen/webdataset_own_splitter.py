@@ -1,4 +1,4 @@
-"""Learners begin with different shards behind a splitter of the script's own."""
+"""Learners read different shards behind a splitter of the script's own."""
 
 import itertools
 
@@ -16,12 +16,11 @@ def main():
     stream = wds.WebDataset(
         toy.shards(), shardshuffle=16, seed=0, nodesplitter=None, workersplitter=by_worker
     )
-    return toy.fit(DataLoader(stream.map(toy.row_of), 8, num_workers=2))
+    return toy.fit(DataLoader(stream.map(toy.row_of), 8, num_workers=2), "shard")
 
 
 def check(first, second, log):
-    assert sorted(first) == sorted(second) == toy.ALL
-    assert not set(first[:96]) & set(second[:96])
+    assert sorted(first + second) == toy.ALL
 
 
 if __name__ == "__main__":

@@ -142,7 +142,7 @@ def test_an_added_site_changes_no_other_share(tmp_path, capsys):
     assert main(["add-site", str(tmp_path), "c"]) == 0
     assert capsys.readouterr().out.endswith("part 3 of 3 of the files of the run\n")
     assert main(["add-site", str(tmp_path), "d"]) == 0
-    assert "other sites read the same data" in capsys.readouterr().out
+    assert "part 1 of 3 of the files of the run" in capsys.readouterr().out
     assert main(["add-site", str(tmp_path), "c"]) == 2
     settings = check_settings(yaml.safe_load((tmp_path / "config.yaml").read_text()))
     assert settings.learner_ids == ["a", "b"]

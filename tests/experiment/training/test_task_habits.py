@@ -100,7 +100,7 @@ class Tars(Points):
 
 class Buckets(Points):
     def train_dataloader(self):
-        return DataLoader(SAMPLES, batch_sampler=[[0, 1], [2, 3]])
+        return DataLoader(SAMPLES, batch_sampler=[])
 
 
 @pytest.fixture(autouse=True)
@@ -201,7 +201,7 @@ def test_a_task_without_a_name_can_be_evaluated(capsys):
 
 
 def test_a_failed_run_names_the_learners_error():
-    with pytest.raises(RunFailed, match=r"learner\.data=seed"):
+    with pytest.raises(RunFailed, match="draws no sample"):
         launch(configured("trainer.max_steps=12", data="Buckets"), "run")
 
 

@@ -3,14 +3,12 @@
 import dataclasses
 from typing import Any, ClassVar
 
-import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, Subset
 
 from dd_lightning.learner.checks import first_pass, guard, last_weights, outsiders, unsaved
 from dd_lightning.learner.counting import TokenCounter
-from dd_lightning.learner.data.randomness import RandomStreams
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loaders import length_of
 from dd_lightning.protocol.config import SyncerConfig
@@ -124,24 +122,3 @@ def test_counting_a_loaders_batches_draws_no_random_numbers():
 @pytest.mark.parametrize("mask", [[1.0, 1.0, 0.0], [0.0, 0.0, -torch.inf], [0.5, 0.25, 0.0]])
 def test_a_mask_of_floats_gives_a_whole_number_of_tokens(mask):
     assert TokenCounter(None, None)({"attention_mask": torch.tensor([mask])}) == 2
-
-
-@dataclasses.dataclass
-class Seeded:
-    seed: int = 0
-
-    def __iter__(self):
-        return iter(np.random.RandomState(1000 * self.seed).permutation(64).reshape(8, 8).tolist())
-
-
-@pytest.mark.parametrize(
-    ("attributes", "differ"),
-    [({}, True), ({"rank": 0, "world_size": 1}, True), ({"rank": 0, "num_replicas": 2}, False)],
-)
-def test_a_samplers_own_seed_differs_unless_it_divides_among_learners(attributes, differ):
-    orders = []
-    for name in "ab":
-        vars(sampler := Seeded()).update(attributes)
-        RandomStreams(name, name).reseed(DataLoader(range(64), batch_sampler=sampler), ranks=1)
-        orders.append(list(sampler))
-    assert (orders[0] != orders[1]) == differ

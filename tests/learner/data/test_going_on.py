@@ -8,10 +8,10 @@ import random
 import lightning.pytorch as pl
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset, Subset, WeightedRandomSampler
+from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 from dd_lightning.learner.checks.refits import FINISHED
-from dd_lightning.learner.data import seeking
+from dd_lightning.learner.data import fingerprint
 from dd_lightning.learner.errors import CheckpointRefused
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
@@ -132,13 +132,20 @@ def test_a_loader_goes_on_as_if_it_had_not_been_interrupted(new_run, kind, saves
     assert not warnings_of(run)
 
 
-@pytest.mark.parametrize("options", [{}, {"skip_to": lambda _: None}], ids=["note", "its advice"])
-def test_a_loop_that_may_pair_batches_with_their_numbers_is_told(new_run, options):
+@pytest.mark.parametrize("options", [{"max_steps": 999}, {"data": "none"}], ids=["dealt", "none"])
+@pytest.mark.parametrize(("killed_at", "goes_on_at"), [(30, 0), (70, 70), (170, 0)])
+def test_an_ordered_loader_is_counted_rightly_unless_a_long_first_pass_is_cut(
+    new_run, options, killed_at, goes_on_at
+):
+    def loader():
+        return DataLoader(range(100), 1)
+
     run = new_run()
-    train(LOADERS["in order"], 3, **options)
-    first, _ = train(LOADERS["in order"], 2, **options)
-    notes = [row["text"] for row in run.events("note") if "goes on at batch 3" in row["text"]]
-    assert (first[0], len(notes)) == ((0, 0) if options else (3 * SIZE, 1))
+    train(loader, killed_at, **options)
+    after = train(loader, 120, **options)
+    assert after == [[at % 100] for at in range(goes_on_at, goes_on_at + 120)]
+    notes = [row["text"] for row in run.events("note") if "`enumerate`" in row["text"]]
+    assert len(notes) == bool(goes_on_at)
 
 
 @pytest.mark.parametrize("kind", LOADERS)
@@ -155,15 +162,14 @@ def test_the_first_learner_draws_what_a_plain_script_does(new_run, kind):
 
 
 @pytest.mark.parametrize("saves_at", [13, 20])
-def test_a_checkpoint_of_the_last_step_gives_the_same_orders_among_other_random_numbers(
-    new_run, saves_at
-):
+def test_a_loader_that_is_left_alone_keeps_the_order_of_its_pass(new_run, saves_at):
     new_run()
-    twin = train(LOADERS["shuffled"], 45, noise=True)
+    options = {"noise": True, "data": "none"}
+    twin = train(LOADERS["shuffled"], (saves_at // BATCHES + 1) * BATCHES, **options)
     new_run()
     disk = {}
-    batches = train(LOADERS["shuffled"], saves_at, disk, saves_at, noise=True)
-    assert batches + train(LOADERS["shuffled"], 45 - saves_at, disk, noise=True) == twin
+    batches = train(LOADERS["shuffled"], saves_at, disk, saves_at, **options)
+    assert batches + train(LOADERS["shuffled"], len(twin) - saves_at, disk, **options) == twin
 
 
 def test_skipped_samples_are_not_loaded(new_run):
@@ -179,19 +185,9 @@ def test_skipped_samples_are_not_loaded(new_run):
     new_run()
     train(lambda: DataLoader(Logged(), SIZE, shuffle=True), 27)
     loaded.clear()
-    assert train(lambda: DataLoader(Logged(), SIZE, shuffle=True), 1) == [loaded]
-
-
-def test_an_order_that_is_too_far_to_reproduce_is_a_new_one(new_run, monkeypatch):
-    monkeypatch.setattr(seeking, "MOST_REDRAWN", 0)
-    new_run()
-    before = train(LOADERS["generator"], 2 * BATCHES)
-    after = train(LOADERS["generator"], 2 * BATCHES)
-    assert not [batch for batch in after if batch in before]
-
-
-def skipping(count):
-    return lambda loader: itertools.islice(cycle(loader), count, None)
+    assert train(lambda: DataLoader(Logged(), SIZE, shuffle=True), 1) == [
+        loaded[2 * fingerprint.SAMPLES :]
+    ]
 
 
 def with_accelerate(count):
@@ -214,26 +210,6 @@ class Stateful(DataLoader):
         return itertools.islice(super().__iter__(), self.first, None)
 
 
-class Rotated:
-    """A data set that begins at an offset, and wraps around."""
-
-    def __init__(self, offset):
-        self.offset = offset
-
-    def __len__(self):
-        return len(ROWS)
-
-    def __getitem__(self, index):
-        return (index + self.offset) % len(ROWS)
-
-
-def test_a_data_set_that_is_given_its_offset_does_not_skip_twice(new_run):
-    new_run()
-    disk = {}
-    before = train(lambda: DataLoader(Rotated(0), SIZE), 5, disk, saves_at=3)
-    assert train(lambda: DataLoader(Rotated(3 * SIZE), SIZE), 2, disk) == before[3:]
-
-
 @pytest.mark.parametrize("killed_at", [9, 10, 11, 19])
 def test_a_loader_that_reads_ahead_goes_on_at_its_next_batch(new_run, killed_at):
     def accelerated():
@@ -250,31 +226,21 @@ def test_a_loader_that_reads_ahead_goes_on_at_its_next_batch(new_run, killed_at)
 @pytest.mark.parametrize(
     ("make_loader", "read"),
     [
-        (LOADERS["in order"], skipping(3)),
         (LOADERS["in order"], with_accelerate(3)),
-        (lambda: DataLoader(Subset(ROWS, ROWS[3 * SIZE :]), SIZE), cycle),
         (lambda: Stateful(ROWS, SIZE).load_state_dict({"first": 3}), cycle),
     ],
-    ids=["islice", "accelerate", "subset", "stateful"],
+    ids=["accelerate", "stateful"],
 )
 @pytest.mark.parametrize("killed_at", [3, 5, 9, 14])
 def test_a_script_that_keeps_its_place_decides(new_run, make_loader, read, killed_at):
     run = new_run()
     disk = {}
-    train(LOADERS["in order"], killed_at, disk, saves_at=3)
+    train(LOADERS["in order"], killed_at, disk, saves_at=3, data="none")
     rest_of_the_pass = [batch.tolist() for batch in LOADERS["in order"]()][3:]
-    assert train(make_loader, len(rest_of_the_pass), disk, read=read) == rest_of_the_pass
+    assert (
+        train(make_loader, len(rest_of_the_pass), disk, read=read, data="none") == rest_of_the_pass
+    )
     assert not warnings_of(run)
-
-
-def test_a_sampler_that_is_told_its_place_does_not_skip_twice(new_run):
-    new_run()
-    twin = train(LOADERS["own sampler"], 15)
-    new_run()
-    disk = {}
-    train(LOADERS["own sampler"], 5, disk, saves_at=3)
-    told = Counting(first=3 * SIZE)
-    assert train(lambda: DataLoader(ROWS, SIZE, sampler=told), 12, disk) == twin[3:]
 
 
 class Estimated(Counting):
@@ -314,7 +280,7 @@ def test_looks_at_a_batch_and_validations_do_not_move_the_place(new_run):
 
     new_run()
     batches = train(LOADERS["in order"], 4, read=read) + train(LOADERS["in order"], 4, read=read)
-    assert list(itertools.chain(*batches)) == list(ROWS[: 8 * SIZE])
+    assert list(itertools.chain(*batches)) == [*ROWS[::2], *ROWS[1::2]][: 8 * SIZE]
 
 
 def by_count(loader):
@@ -326,43 +292,28 @@ def by_count(loader):
 
 def with_break(loader):
     while True:
-        yield from itertools.islice(loader, BATCHES - 3)
+        yield from itertools.islice(loader, 3)
 
 
-def after_a_sum(loader):
-    assert sum(batch.sum() for batch in loader) == sum(ROWS)
+def after_a_look(loader):
+    assert len(list(loader)) == len(loader)
     yield from cycle(loader)
 
 
-def wrapped_cycle(loader):
-    return (batch for _, batch in itertools.cycle(enumerate(batch for batch in loader)))
-
-
-@pytest.mark.parametrize("saves_at", [None, 7, 13])
-@pytest.mark.parametrize("read", [by_count, with_break, after_a_sum])
-def test_a_loop_that_needs_whole_passes_gets_them(new_run, read, saves_at):
+@pytest.mark.parametrize("read", [by_count, with_break, after_a_look])
+@pytest.mark.parametrize("killed_at", [3, 7])
+def test_a_pass_is_read_once_however_the_loop_reads_it(new_run, read, killed_at):
     new_run()
-    disk = {}
-    before = train(LOADERS["in order"], 15, disk, saves_at, read)
-    assert train(LOADERS["in order"], 15, disk, read=read) == before
+    before = train(LOADERS["shuffled"], killed_at, read=read)
+    after = train(LOADERS["shuffled"], BATCHES - killed_at, read=read)
+    assert sorted(itertools.chain(*before, *after)) == list(ROWS)
 
 
-def test_a_counted_next_in_a_shortened_first_pass_is_told_how_to_keep_it_whole(new_run):
+@pytest.mark.parametrize("data", ["seed", "none"])
+def test_the_first_pass_after_a_restart_has_all_its_batches(new_run, data):
     new_run()
-    train(LOADERS["in order"], 4, read=by_count)
-    with pytest.raises(RuntimeError) as raised:  # of the generator around `next`
-        train(LOADERS["in order"], BATCHES, read=by_count)
-    assert "4 batches early" in str(raised.value.__cause__)
-    after = train(LOADERS["in order"], BATCHES, read=by_count, skip_to=lambda batches: None)
-    assert list(itertools.chain(*after)) == list(ROWS)
-
-
-@pytest.mark.parametrize("read", [itertools.cycle, wrapped_cycle])
-def test_a_pass_that_is_repeated_for_ever_is_whole(new_run, read):
-    new_run()
-    train(LOADERS["in order"], BATCHES - 2, read=read)
-    after = train(LOADERS["in order"], BATCHES, read=read)
-    assert sorted(itertools.chain(*after)) == list(ROWS)
+    train(LOADERS["shuffled"], 4, read=by_count, data=data)
+    assert len(train(LOADERS["shuffled"], 2 * BATCHES, read=by_count, data=data)) == 2 * BATCHES
 
 
 def test_a_curriculum_is_told_no_epoch_beyond_the_loops_last(new_run):
@@ -385,18 +336,21 @@ def test_a_curriculum_is_told_no_epoch_beyond_the_loops_last(new_run):
             loader.sampler.set_epoch(epoch)
             yield from loader
 
+    def loader():
+        return DataLoader(ROWS, SIZE, sampler=Curriculum())
+
     new_run()
-    before = train(lambda: DataLoader(ROWS, SIZE, sampler=Curriculum()), 5, read=read)
-    after = train(lambda: DataLoader(ROWS, SIZE, sampler=Curriculum()), 4, read=read)
-    assert after[1:] == before[2:]  # the rest of the interrupted pass, and then the loop's epoch 1
+    before = train(loader, 5, read=read, data="seed")
+    after = train(loader, 3, read=read, data="seed")
+    assert list(itertools.chain(*before, *after)) == [*ROWS[:24], *ROWS[16:24]]
 
 
 def test_an_older_checkpoint_skips_no_batch(new_run):
     new_run()
     disk = {}
-    before = train(LOADERS["in order"], 5, disk, saves_at=5)
+    before = train(LOADERS["in order"], 5, disk, saves_at=5, data="none")
     disk["learner"]["version"] = 5  # whose position counted the calls of `step`, and not batches
-    assert train(LOADERS["in order"], 5, disk) == before
+    assert train(LOADERS["in order"], 5, disk, data="none") == before
 
 
 def test_a_loop_that_counts_its_own_steps_keeps_its_rates(new_run):
@@ -432,20 +386,30 @@ def test_a_loop_that_counts_its_own_steps_keeps_its_rates(new_run):
 def test_another_batch_size_goes_on_at_the_same_sample(new_run):
     new_run()
     disk = {}
-    train(LOADERS["in order"], 16, disk, saves_at=12)
-    first, *_ = train(lambda: DataLoader(ROWS, 2 * SIZE), 1, disk)
-    assert first[0] == 6 * SIZE  # the 17th batch is the 7th of its pass
+    before = train(LOADERS["shuffled"], 6, disk, saves_at=2, data="seed")
+    after = train(lambda: DataLoader(ROWS, 2 * SIZE, shuffle=True), 2, disk, data="seed")
+    assert sorted(itertools.chain(*before, *after)) == list(ROWS)
 
 
-def test_only_a_stream_begins_again_and_the_run_says_so(new_run):
-    class Stream(IterableDataset):
-        def __iter__(self):
-            return iter(ROWS)
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(ROWS)
 
+
+@pytest.mark.parametrize("killed_at", [3, BATCHES, 2 * BATCHES + 3])
+@pytest.mark.parametrize("data", ["auto", "live"])
+def test_a_stream_reads_its_way_back_unless_it_is_live(new_run, data, killed_at):
     run = new_run()
-    assert train(lambda: DataLoader(Stream(), SIZE), 3) == train(
-        lambda: DataLoader(Stream(), SIZE), 3
-    )
+    train(lambda: DataLoader(Stream(), SIZE), killed_at, data=data)
+    (first,) = train(lambda: DataLoader(Stream(), SIZE), 1, data=data)
+    assert first[0] == (0 if data == "live" else killed_at % BATCHES * SIZE)
+    assert not warnings_of(run)
+
+
+def test_what_is_no_loader_begins_again_and_the_run_says_so(new_run):
+    run = new_run()
+    batches = list(LOADERS["in order"]())
+    assert train(batches.copy, 3) == train(batches.copy, 3)
     assert len(warnings_of(run)) == 1
 
 
@@ -513,7 +477,8 @@ def fit(folder, data, steps=None, saver=(), callbacks=(), **options):
     torch.manual_seed(0)
     saving = pl.callbacks.ModelCheckpoint(folder, save_last=True, **dict(saver))
     options |= {"enable_checkpointing": True, "callbacks": [saving, *callbacks]}
-    trainer = pl.Trainer(**QUIET | options, strategy=DecoupledDiLoCoStrategy(ADDRESS, "tokyo"))
+    strategy = DecoupledDiLoCoStrategy(ADDRESS, "tokyo", data=options.pop("dealing", "seed"))
+    trainer = pl.Trainer(**QUIET | options, strategy=strategy)
     module = Module(steps)
     if steps is None:
         trainer.fit(module, data, ckpt_path="last")
@@ -543,6 +508,7 @@ DATA = {
     [
         ("loader", {"max_steps": 35}),
         ("loader", {"max_epochs": 4}),
+        ("loader", {"max_epochs": 7, "dealing": "auto"}),
         ("loader", {"max_epochs": 5, "limit_train_batches": 6}),
         ("loader", {"max_steps": 35, "reload_dataloaders_every_n_epochs": 1}),
         ("two loaders", {"max_steps": 35}),
@@ -564,22 +530,8 @@ def test_a_trainer_goes_on_in_its_epoch_and_batch(new_run, data, options, every,
     assert after.trainer.strategy._learner.steps == len(twin)  # its schedule ends with its data
 
 
-class FileByFile(pl.LightningDataModule):
-    def train_dataloader(self):
-        batches = (3, BATCHES, 4)[self.trainer.current_epoch]
-        return DataLoader(ROWS[: batches * SIZE], SIZE)
-
-
-def test_a_trainer_skips_no_epoch_if_epochs_differ_in_length(new_run):
-    options = {"max_epochs": 3, "reload_dataloaders_every_n_epochs": 1}
-    new_run()
-    twin = fit("twin", FileByFile(), **options).seen
-    new_run()
-    fit("killed", FileByFile(), 3 + 1, **options)
-    assert fit("killed", FileByFile(), **options).seen == twin[3:]
-
-
 def test_a_hook_that_reads_the_loader_sees_all_of_it_and_costs_no_epoch(new_run):
+    @torch.no_grad()
     def read(trainer, _):
         assert len(list(trainer.train_dataloader)) == BATCHES
 
@@ -590,7 +542,7 @@ def test_a_hook_that_reads_the_loader_sees_all_of_it_and_costs_no_epoch(new_run)
     new_run()
     fit("killed", LOADERS["in order"](), BATCHES + 4, **options)
     after = fit("killed", LOADERS["in order"](), **options).seen
-    assert [(epoch, index) for epoch, index, _ in after] == [(1, n) for n in range(BATCHES)]
+    assert [(epoch, index) for epoch, index, _ in after] == [(1, n) for n in range(4, BATCHES)]
 
 
 def test_a_stopped_fit_goes_on_within_its_epoch(new_run):

@@ -5,8 +5,6 @@ The sites and their syncers are real processes. Two steps may differ at each res
 - A kill may come before the report of the last step has left, so that step's batch is read again.
 - After the loss of a disk, the first step cannot know how often the script steps its scheduler.
   If that step ends an epoch, the second cannot know it either.
-
-Hugging Face's Trainer keeps its own place, and so reads the batches since its checkpoint again.
 """
 
 import contextlib
@@ -22,7 +20,7 @@ import pytest
 
 from dd_lightning.records import read_tape
 from tests.forked import Forked
-from tests.support.preempted_site import EPOCH_STEPS, MAX_STEPS, SAVES_EVERY, Script
+from tests.support.preempted_site import EPOCH_STEPS, MAX_STEPS, Script
 from tests.syncer_process import RUN_S, Syncer
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.timeout(600)]
@@ -138,7 +136,6 @@ def test_a_killed_site_trains_the_samples_and_rates_of_its_twin(script, tmp_path
         rates = {step["position"]: step["rate"] for step in expected}
         steps = steps_of(site, rank)
         assert sum(step["is_first"] for step in steps) == len(LIVES), (site / "log").read_text()
-        most_repeated = SAVES_EVERY if script.loop == "hugging_face" else 1
         is_stepped_by_epochs = script.interval == "epoch" and script.loop in STEP_SCHEDULERS
         lives = iter(LIVES)
         index = 0  # of the twin's next step
@@ -146,7 +143,7 @@ def test_a_killed_site_trains_the_samples_and_rates_of_its_twin(script, tmp_path
         unknown_until = 0  # the step from which it must know how its scheduler is stepped
         for number, step in enumerate(steps):
             if step["is_first"]:
-                earliest = max(0, furthest - most_repeated)
+                earliest = max(0, furthest - 1)
                 assert step["ids"] in batches[earliest : furthest + 1], number
                 index = batches.index(step["ids"], earliest)
                 if not next(lives).has_disk and is_stepped_by_epochs:

@@ -12,13 +12,11 @@ from torch.utils.data import (
     DataLoader,
     DistributedSampler,
     IterableDataset,
-    RandomSampler,
     SubsetRandomSampler,
 )
 
 from dd_lightning import DataSlot
 from dd_lightning.errors import SettingError
-from dd_lightning.learner.data.randomness import RandomStreams
 from dd_lightning.learner.data.sharding import shard_loader
 
 pytestmark = pytest.mark.unit
@@ -76,21 +74,6 @@ def test_parts_are_equally_long():
 def test_what_cannot_be_divided_is_refused(data):
     with pytest.raises(SettingError, match=r"cannot divide.*data_slot"):
         SLOTS[0].shard(data)
-
-
-def test_a_sampler_that_seeds_itself_in_each_epoch_differs_between_learners():
-    class Seeding(RandomSampler):
-        def __iter__(self):
-            self.generator.manual_seed(self.seed)
-            return super().__iter__()
-
-    def order(learner):
-        sampler = Seeding(ALL, generator=torch.Generator())
-        sampler.seed = 42
-        RandomStreams(loader_salt=learner).reseed(loader := DataLoader(ALL, sampler=sampler), 1)
-        return drawn(loader)
-
-    assert order("a") == order("a") != order("b")
 
 
 @pytest.mark.slow

@@ -2,8 +2,6 @@
 
 import inspect
 import itertools
-import os
-import pickle
 import random
 
 import pytest
@@ -12,11 +10,10 @@ import webdataset as wds
 from torch.utils.data import DataLoader
 
 from dd_lightning.learner.data.drawn import DrawnSamples
-from dd_lightning.learner.data.order import DataOrder
-from dd_lightning.learner.data.randomness import RandomStreams
+from dd_lightning.learner.data.position import DataPosition
 from dd_lightning.learner.data.sharding import DataSlot, is_shard
-from dd_lightning.learner.data.tar_shards import stagger
-from dd_lightning.learner.options import Options
+from dd_lightning.learner.data.tar_shards import dealt
+from dd_lightning.learner.data.watched import watch
 from dd_lightning.protocol.data.data_comparison import repeated_share
 
 pytestmark = [pytest.mark.unit, pytest.mark.filterwarnings("ignore::ResourceWarning")]
@@ -70,29 +67,44 @@ def of_ranks(monkeypatch, ranks, make):
 
 
 @pytest.mark.parametrize("kind", FINITE)
-def test_unequal_learners_begin_with_their_parts_or_read_only_those(urls, monkeypatch, kind):
+def test_unequal_learners_read_only_their_fixed_parts(urls, monkeypatch, kind):
     for index, ranks in enumerate((1, 2, 4)):
-
-        def staggered(index=index, ranks=ranks):
-            stream = FINITE[kind](urls)
-            assert stagger(stream, index, 3, ranks)
-            return stream
 
         def divided(index=index):
             part = DataSlot(index, 3).shard(DataLoader(whole := FINITE[kind](urls), None))
             assert is_shard(part) and not is_shard(whole)
             return part
 
-        seen, own = of_ranks(monkeypatch, ranks, staggered), list(range(index, SHARDS, 3))
-        assert sorted(seen) == list(range(SHARDS)) and sorted(seen[:8]) == own
+        own = list(range(index, SHARDS, 3))
         assert sorted(of_ranks(monkeypatch, ranks, divided)) == own
 
 
-def test_short_epochs_come_to_all_parts_also_in_workers_that_end(urls):
-    stagger(stream := fluent(urls, shardshuffle=False).with_epoch(4), 1, 3, 1)
-    loader = DataLoader(stream, None, num_workers=1)
-    assert [{one % 3 for one in loader} for _ in range(3)] == [{1}, {2}, {0}]
-    assert len(list(pickle.loads(pickle.dumps(stream)))) == 4
+def dealt_to(stream, index, count):
+    """Return the loader of a learner whose syncer is silent, which therefore reads its own part."""
+    loader, reading = dealt(stream, DataSlot(index, count), count)
+    watch(loader, reading)
+    reading.position = DataPosition()
+
+    def samples():
+        for sample in loader:
+            reading.position.saw()
+            yield sample
+
+    return samples
+
+
+@pytest.mark.parametrize("kind", FINITE)
+def test_dealt_shards_are_read_once_in_each_pass(urls, kind):
+    learners = [dealt_to(DataLoader(FINITE[kind](urls), None), index, 3) for index in range(3)]
+    passes = [[sample for samples in learners for sample in samples()] for _ in range(2)]
+    assert sorted(passes[0]) == sorted(passes[1]) == list(range(SHARDS))
+    assert (passes[0] == passes[1]) == (kind == "in order")
+
+
+def test_short_epochs_go_on_with_the_next_shards_also_in_workers_that_end(urls):
+    stream = fluent(urls, shardshuffle=False).with_epoch(12)
+    samples = dealt_to(DataLoader(stream, None, num_workers=1), 1, 3)
+    assert [*samples(), *samples()] == list(range(1, SHARDS, 3))
 
 
 @pytest.mark.filterwarnings("ignore:.*with_length")
@@ -101,9 +113,8 @@ def test_shards_that_are_drawn_without_end(urls):
         return staged(wds.ResampledShards(urls, deterministic=True)).with_epoch(8).with_length(8)
 
     for index in range(2):
-        stagger(whole := stream(), index, 2, 1)
         part = DataSlot(index, 2).shard(stream())
-        assert [one % 2 for one in part] == [index] * len(part) == [one % 2 for one in whole][:4]
+        assert [one % 2 for one in part] == [index] * len(part)
 
 
 @pytest.mark.parametrize("kind", ["in order", "loader"])
@@ -113,9 +124,9 @@ def test_a_slice_keeps_its_samples(urls, caplog, kind):
         stream = wds.WebLoader(stream, batch_size=None) if kind == "loader" else stream
         return DataLoader(stream.compose(wds.slice(16)), None)
 
-    assert not stagger(whole := loader(), 1, 2, 1)
-    assert list(whole) == list(range(16)) and "its `slice`" in caplog.text
+    assert dealt(loader(), DataSlot(1, 2), 2) is None
     assert list(DataSlot(1, 2).shard(loader())) == list(range(1, 16, 2))
+    assert "its `slice`" in caplog.text
 
 
 def test_a_slice_of_resampled_shards_is_dealt(urls):
@@ -159,46 +170,9 @@ def test_independent_orders_of_a_small_data_set_are_not_warned_of(rows):
     assert not is_warned(*orders)
 
 
-@pytest.mark.parametrize("shards", [3, 4])
-def test_too_few_shards_to_keep_the_learners_apart_are_named(urls, caplog, shards):
-    stagger(DataLoader(fluent(urls[:shards], shardshuffle=False), num_workers=2), 0, 2, 1)
-    assert ("Write at least 4 shards" in caplog.text) == (shards == 3)
-
-
-def by_rank(shards):
-    return itertools.islice(shards, int(os.environ["RANK"]), None, int(os.environ["WORLD_SIZE"]))
-
-
-@pytest.mark.parametrize(("learners", "ranks"), [(2, 2), (2, 4), (3, 2), (4, 2)])
-def test_a_splitter_is_known_by_what_it_does(urls, monkeypatch, learners, ranks):
-    def staggered(splitter):
-        stream = staged(wds.SimpleShardList(urls), splitter)
-        assert stagger(stream, 1, learners, ranks)
-        return stream
-
-    seen = of_ranks(monkeypatch, ranks, lambda: staggered(by_rank))
-    assert seen == of_ranks(monkeypatch, ranks, lambda: staggered(wds.split_by_node))
-    assert seen[: SHARDS // learners] == list(range(1, SHARDS, learners))
-
-
-@pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("chosen", [slice(20), slice(1, None, 2)])
-def test_a_stage_that_chooses_shards_keeps_its_choice(urls, monkeypatch, chosen, ranks):
-    def staggered():
-        stream = staged(wds.SimpleShardList(urls), lambda shards: list(shards)[chosen], by_rank)
-        stagger(stream, 1, 2, ranks)
-        return stream
-
-    assert sorted(of_ranks(monkeypatch, ranks, staggered)) == list(range(SHARDS))[chosen]
-
-
-@pytest.mark.parametrize("own_order", ["auto", True, False])
-def test_a_fixed_order_of_shards_is_kept_on_request_and_never_lost_silently(urls, own_order):
-    stream = fluent(urls, shardshuffle=False)
-    order = DataOrder(Options.of(own_order=own_order))
-    order.apply(stream, RandomStreams(), DataSlot(0, 2), 2, 1)
-    assert (list(stream) == list(range(SHARDS))) == (not own_order)
-    assert ("own_order=False" in order.warning(True, True)) == (own_order == "auto")
+def test_a_stage_that_chooses_shards_keeps_its_choice(urls):
+    stream = staged(wds.SimpleShardList(urls), lambda shards: list(shards)[:20])
+    assert dealt(stream, DataSlot(1, 2), 2) is None
 
 
 def test_a_mix_loses_no_shard_where_one_source_has_too_few_for_the_workers(urls):

@@ -2,7 +2,6 @@
 
 import itertools
 import logging
-import random
 
 import lightning.pytorch as pl
 import pytest
@@ -15,7 +14,6 @@ from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
 from tests.memory_syncer import memory_syncers
-from tests.support import loops
 from tests.support.loops import ADDRESS, Net, Rows
 from tests.trainers import QUIET, WAIT_S, Regression, loader
 
@@ -54,8 +52,8 @@ def fit_late(module, **options):
     def stop(trainer, *_):
         trainer.should_stop = trainer.global_step >= 40
 
-    fit("0", Regression(lr=0.01), pl.callbacks.LambdaCallback(on_train_batch_end=stop))
-    fit("1", module, **options)
+    fit("0", Regression(lr=0.01), pl.callbacks.LambdaCallback(on_train_batch_end=stop), data="seed")
+    fit("1", module, data="seed", **options)
 
 
 class Observer(Regression):
@@ -88,7 +86,7 @@ def test_an_ordinary_late_learner_says_how_it_begins_and_warns_of_nothing(runnin
         for record in caplog.records
         if record.name.endswith("announcement") and record.message.startswith("learner 1 ")
     )
-    assert "an order of its own" in data and "own_path" in files
+    assert "the syncer deals" in data and "own_path" in files
     assert "step 40" in counters and "epoch 2" in counters and "global" in weights
     assert not warnings_with(running, "learner 1:")
 
@@ -164,16 +162,7 @@ def test_spellings_of_a_wait_for_one_epoch(hook, waits):
     assert may_await_epoch(pl.callbacks.LambdaCallback(on_validation_end=hook)) == waits
 
 
-@pytest.mark.parametrize("data", ["seed", "none"])
-@pytest.mark.parametrize(
-    "loop", ["plain", "fabric", "trainer", pytest.param("hugging_face", marks=pytest.mark.slow)]
-)
-def test_an_undivided_stream_is_warned_of_whatever_its_batches_are(running, loop, data):
-    loops.LOOPS[loop](Net(), Rows(0), 4, learner="0", data=data)
-    assert len(warnings_with(running, "nobody is known to have divided")) == (data == "seed")
-
-
-def train(name, batches=None, hides_inputs=False, state=None, **options):
+def train(name, batches=None, state=None, **options):
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), 0.001)
     learner = Learner(model, optimizer, syncer=ADDRESS, learner=name, **options)
@@ -182,42 +171,16 @@ def train(name, batches=None, hides_inputs=False, state=None, **options):
     with learner:
         learner.start()
         for _ in itertools.islice(range(4) if batches is None else learner.prepare(batches), 4):
-            forward = model.forward if hides_inputs else model  # as a compiled call has no hook
-            forward(torch.randn(4, 3))["loss"].backward()
+            model(torch.randn(4, 3))["loss"].backward()
             optimizer.step()
             learner.step(4)
         return learner.state_dict()
 
 
-@pytest.mark.parametrize("hides_inputs", [False, True])
-def test_a_loop_whose_batches_cannot_be_seen_is_warned_of(running, hides_inputs):
-    train("0", hides_inputs=hides_inputs)
-    assert len(warnings_with(running, "cannot be compared")) == hides_inputs
-
-
-class Half:
-    def __init__(self, first):
-        self.seed = 7
-        self.first = first
-
-    def __len__(self):
-        return 100
-
-    def __iter__(self):
-        return iter(random.Random(self.seed).sample(range(200), 200)[self.first :: 2])
-
-
-@pytest.mark.parametrize("divides", [False, True])
-def test_samplers_that_keep_their_seed_are_compared_behind_any_augmentation(running, divides):
-    for index in range(2):
-        train(str(index), DataLoader(range(200), 4, sampler=Half(index * divides)))
-    assert len(warnings_with(running, "own_order=True")) == (not divides)
-
-
 @pytest.mark.parametrize("skips", [False, True])
 def test_a_restart_that_repeats_its_data_is_a_warning_of_the_run(running, skips):
     skipped = []
-    batches = DataLoader(Rows(0), 4)
+    batches = [0] * 8
     state = train("0", batches)
     train("0", batches, state=state, skip_to=skipped.append if skips else None)
     assert skipped == [4] * skips

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import copy
 import pickle
 import signal
@@ -16,6 +17,7 @@ from lightning.fabric import Fabric
 from torch import nn
 from torch.utils.data import DataLoader, random_split
 
+from dd_lightning.errors import SettingError
 from dd_lightning.learner import Options, folders
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loops.fabric import FabricStrategy
@@ -53,7 +55,7 @@ def warned(running, words):
 
 
 def options(name):
-    return {"syncer": ADDRESS, "learner": name, "tokens": lambda _: 1}
+    return {"data": "seed", "syncer": ADDRESS, "learner": name, "tokens": lambda _: 1}
 
 
 def trainer_of(name="0", **given):
@@ -160,13 +162,15 @@ def test_a_workers_copy_knows_the_learners_slot_and_cannot_train():
 
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("mistake", ["", "ends alone", "give the split a seed"])
-def test_unequal_lengths_and_unequal_splits_are_warned_of(running, loop, mistake):
+def test_unequal_lengths_and_unequal_splits_are_warned_of_or_refused(running, loop, mistake):
     for index in (0, 1):
         seed = torch.Generator().manual_seed(index if "seed" in mistake else 0)
         train, held_out = random_split(ROWS, [80, 20], seed)
         if "alone" in mistake and not index:
             train = train.__getitems__(range(30))
-        loop(str(index), train, held_out, Probe())
+        is_refused = index and "seed" in mistake
+        with pytest.raises(SettingError, match="seed") if is_refused else contextlib.nullcontext():
+            loop(str(index), train, held_out, Probe())
     for words in ("ends alone", "give the split a seed"):
         assert warned(running, words) == (words == mistake)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import random
 import threading
 
 import lightning.pytorch as pl
@@ -13,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset, random_split
 
 import dd_lightning
 from dd_lightning.learner import CannotTakePart
-from dd_lightning.learner.data.divided_twice import check_division
+from dd_lightning.learner.data.fingerprint import fingerprint
 from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loops.fabric import FabricStrategy
@@ -158,9 +159,8 @@ def flat(batches):
 def test_shards_are_one_pass_in_half_the_steps(running, loop, rows):
     east, west = both(loop, rows, data="shard")
     assert len(east) == len(west) == 4 and flat(east + west) == list(range(24))
-    assert said(running, "note").count("each reads 1/2 of the data") == 1
     assert running.events("merge")[-1]["tokens_merged"] == 24
-    assert "never be trained" not in said(running, "warning")
+    assert "other data" not in said(running, "warning")
 
 
 @ALL_LOOPS
@@ -171,39 +171,34 @@ def test_shards_of_what_the_script_has_divided_are_warned_of(
     for number in range(2):
         monkeypatch.setenv("DD_LEARNER", str(number))
         loop(Recording(), ROWS[number::2] if is_divided else ROWS, 3, data="shard")
-    assert ("never be trained" in said(running, "warning")) == is_divided
+    assert ("other data" in said(running, "warning")) == is_divided
 
 
-@pytest.mark.parametrize("loader", [DataLoader(Stream()), DataLoader(ROWS, sampler=range(12))])
-def test_data_that_cannot_be_compared_is_warned_of_if_the_script_names_its_id(loader, monkeypatch):
-    part = DataSlot(0, 2).shard(loader)
-    assert check_division(part) == ((), "")
-    monkeypatch.setenv("DD_LEARNER", "0")
-    assert "names DD_LEARNER" in check_division(part)[1]
+def test_the_same_files_in_another_folder_are_one_data_set_whatever_is_augmented():
+    class Pictures(list):
+        def __getitem__(self, index):
+            return super().__getitem__(index), random.SystemRandom().random()
 
-
-def test_the_same_files_in_another_folder_are_one_data_set():
-    loaders = (DataLoader([(f"/{site}/{n}.jpg", 0) for n in range(9)]) for site in "ab")
-    here, there = (check_division(DataSlot(0, 2).shard(one))[0] for one in loaders)
-    assert here == there != ()
+    sites = (("a", 0), ("b", 0), ("a", 1))
+    names = ([f"/{site}/{n + first}.jpg" for n in range(9)] for site, first in sites)
+    here, there, other = (fingerprint(DataLoader(Pictures(own)), range(9)) for own in names)
+    assert here == there != other
 
 
 @ALL_LOOPS
-def test_without_shards_each_learner_passes_over_all(running, loop):
-    east, west = both(loop, ROWS)
-    assert flat(east) == flat(west) == list(range(24))
-    assert "one pass of each learner" in said(running, "note")
+def test_under_seed_an_epoch_stays_whole(running, loop):
+    east, west = both(loop, ROWS, data="seed")
+    assert len(east) == len(west) == 8 and set(flat(east + west)) == set(range(24))
 
 
 @ALL_LOOPS
-def test_learners_with_the_same_seed_each_have_their_own_order(running, loop):
+def test_learners_with_the_same_seed_that_come_in_turn_share_an_epoch(running, loop):
     """They train in turn, because threads would share the generator that each process has."""
     east, west = Recording(), Recording()
     for name, model in (("east", east), ("west", west)):
         torch.manual_seed(0)
         loop(model, ROWS, 3, learner=name)
-    assert flat(east.batches) == flat(west.batches) == list(range(24))
-    assert east.batches != west.batches
+    assert flat(east.batches + west.batches) == list(range(24))
 
 
 @ALL_LOOPS

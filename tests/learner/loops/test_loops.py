@@ -61,8 +61,7 @@ def two_learners(syncer, *doors):
 
     run_threads(learner(0), learner(1))
     assert all(len(merge["contributors"]) == 2 for merge in running.events("merge"))
-    (warning,) = {row["text"] for row in running.events("warning")}
-    assert "a stream that nobody is known to have divided" in warning
+    assert not running.events("warning")
     return running.parameters()
 
 
@@ -107,7 +106,7 @@ def test_a_learner_comes_back_and_the_account_is_exact(
 def test_learners_with_the_same_batches_are_warned_of(syncer, door):
     running = syncer(config(2, wait="never", quorum=1, min_learners=1))
     for name in "01":
-        LOOPS[door](Net(), Rows(7), 6, learner=name)
+        LOOPS[door](Net(), Rows(7), 6, learner=name, data="none")
     assert any("0 and 1 train on the same batches" in w["text"] for w in running.events("warning"))
 
 
@@ -191,13 +190,13 @@ def test_seeded_learners_differ_repeatably_unless_they_opt_out(syncer):
         torch.manual_seed(0)
         model, sampler = Net(), DistributedSampler(range(32), num_replicas=1, rank=0)
         with Learner(model, sgd(model), syncer=ADDRESS, learner=name, **options) as learner:
-            learner.reseed(DataLoader(range(32), sampler=sampler))
+            learner.reseed(loader := DataLoader(range(32), 8, sampler=sampler))
             assert (learner.data_slot, learner.num_data_slots) == (int(name), 2)
-            return torch.rand(4).tolist(), list(sampler)
+            return torch.rand(4).tolist(), next(iter(loader)).tolist()
 
     (noise, order), other = drawn("0"), drawn("1")
     assert other == drawn("1") and other[0] != noise and other[1] != order
-    assert drawn("1", own_randomness=False, data="none") == (noise, order)
+    assert drawn("1", own_randomness=False, data="none")[0] == noise
 
 
 def test_a_new_model_is_refused_where_a_training_has_finished(syncer):

@@ -235,10 +235,11 @@ def accounts(result):
 
 
 @pytest.mark.parametrize("loop", [one.__name__ for one in LOOPS])
-def test_ranks_divide_an_epoch_that_each_learner_draws_differently(tmp_path, loop):
+def test_whole_epochs_begin_with_each_learners_part_of_a_pass(tmp_path, loop):
     result, learners = run(tmp_path, loop, STEPS // 2)
-    for first, second in learners:
-        assert sorted(first["rows"] + second["rows"]) == list(range(ROWS))
+    ranks = list(itertools.chain(*learners))
+    assert [len(rank["rows"]) for rank in ranks] == [ROWS // 2] * 4
+    assert sorted(row for rank in ranks for row in rank["rows"][: ROWS // 4]) == list(range(ROWS))
     for ours, theirs in itertools.product(*learners):
         assert ours["rows"] != theirs["rows"] and ours["noise"] != theirs["noise"]
     assert [row["ranks"] for row in result.tape if row["event"] == "join"] == [2, 2]

@@ -235,7 +235,8 @@ def drawn(syncer, monkeypatch):
 
 @pytest.mark.parametrize("name", LOADERS)
 def test_seeded_learners_draw_other_batches_and_noise_repeatably(drawn, name):
-    zero, one, again = (drawn(learner, LOADERS[name]) for learner in "011")
+    data = "auto" if name == "stream" else "shard"  # each learner is alone in its run
+    zero, one, again = (drawn(own, LOADERS[name], steps=4, data=data) for own in "011")
     assert zero.batches != one.batches and not np.isin(zero.noise, one.noise).any()
     assert (one.batches, one.noise) == (again.batches, again.noise)
     if name == "weighted":
@@ -258,9 +259,9 @@ def test_an_ordered_sampler_keeps_its_order(drawn, order):
     assert np.ravel(drawn("1", make, steps=4, data="shard").batches).tolist() == expected[1::2]
 
 
-def test_shards_of_a_batch_sampler_are_refused(drawn):
-    with pytest.raises(ValueError, match="cannot divide the batch sampler Buckets"):
-        drawn("1", LOADERS["batch_sampler"], data="shard")
+def test_a_batch_sampler_is_divided_by_its_batches(drawn):
+    zero, one = (drawn(own, LOADERS["batch_sampler"], steps=4, data="shard") for own in "01")
+    assert sorted(np.ravel(zero.batches + one.batches)) == list(range(32))
 
 
 def test_a_closure_that_is_called_several_times_counts_its_batch_once(syncer):

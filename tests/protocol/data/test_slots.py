@@ -3,6 +3,8 @@
 import pytest
 
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.run_state import Start
+from dd_lightning.protocol.syncer_core import SyncerCore
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit
@@ -25,7 +27,7 @@ def test_a_learner_that_an_earlier_start_has_admitted_keeps_its_data_and_is_name
     core = ScriptedCore(2).started("0")
     core.join("7", generation=1, data_slot=0)  # it had not loaded the weights yet
     assert core.sent("7", msg.Welcome)[-1].data_slot == 0
-    assert "repeats that of slot 0" in str(core.warnings)
+    assert "repeats that of slot 0" in str(core.events("note"))
 
 
 def test_a_learner_that_gets_its_slot_back_from_a_newcomer_is_said_to_repeat_its_batches():
@@ -38,3 +40,13 @@ def test_a_learner_that_gets_its_slot_back_from_a_newcomer_is_said_to_repeat_its
     core.join("1", session="again", number=2, generation=1, data_slot=1)
     assert core.sent("again", msg.Welcome)[-1].data_slot == 1
     assert "trained twice" in str(core.events("note"))
+
+
+def test_a_restart_without_a_checkpoint_gives_no_slot_twice():
+    core = ScriptedCore(2)
+    start = Start(slots={"70": 0, "80": 1})
+    run_id = core.core.run.run_id
+    core.core = SyncerCore(core.config, run_id=run_id, epoch=2, resumed=True, start=start)
+    core.join("80")  # a new process, while the other learner has trained on
+    core.join("70", generation=1, data_slot=0)
+    assert [core.sent(name, msg.Welcome)[-1].data_slot for name in ("70", "80")] == [0, 1]
