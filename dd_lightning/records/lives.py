@@ -35,7 +35,7 @@ class Incarnation:
 
     first_step_s: float | None = None  # when its first step began; None: it finished none
     last_step: int = 0  # the learner's own count, which goes on from its checkpoint, if any
-    uncounted: int = 0  # steps of earlier processes that this count lacks
+    uncounted: int = 0  # steps of earlier processes that this count lacks, less those it skipped
     last_step_s: float | None = None  # the earliest time at which the tape knows of `last_step`
     last_sign_s: float = 0.0  # when the process was last heard of
     seconds_stepping: float = 0.0
@@ -162,6 +162,8 @@ class Lives(Observer):
             process.uncounted = life.newest.uncounted
             if "step" in event and not event.get("former"):
                 process.uncounted += max(0, life.newest.last_step - event["step"])
+            elif "step" not in event:  # an elastic one went on without this member
+                process.uncounted -= max(0, event.get("state_step", 0) - life.newest.last_step)
         if event.get("former") in life.incarnations:
             # restored from a cut: the new process carries the count of the former one on
             life.incarnations[event["former"]].odometer = 0
@@ -244,7 +246,9 @@ class Lives(Observer):
         # members of a data-parallel run have no names: each process is a generation
         name = event.get("incarnation") or life.names.get(connection) or str(connection)
         life.names[connection] = name
-        return life.incarnations.get(name) or life.incarnations.setdefault(name, Incarnation())
+        if name not in life.incarnations:
+            life.incarnations[name] = Incarnation(uncounted=life.newest.uncounted)
+        return life.incarnations[name]
 
     def _heard(self, event: Event, at_s: float) -> Incarnation:
         process = self._process(event)

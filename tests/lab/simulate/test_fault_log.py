@@ -35,6 +35,8 @@ def test_a_preempted_machine_is_away_for_its_time_under_every_method(tmp_path, a
     assert summary["status"] == "finished" and summary["goodput"] < 0.8
     assert times_of(run, "join", "1") == pytest.approx([0.0, 8.1 + stall_s], abs=0.25)
     assert not [row for row in read_tape(run / "tape.jsonl") if row["event"] == "rewind"]
+    stayed, away = summary["per_learner"]["0"], summary["per_learner"]["1"]
+    assert away["steps"] / stayed["steps"] == pytest.approx(away["tokens"] / stayed["tokens"])
 
 
 @pytest.mark.parametrize(
