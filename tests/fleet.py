@@ -12,6 +12,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
@@ -340,7 +341,8 @@ class Fleet:
         elif isinstance(action, act.SendFragment):
             p = action.fragment
             info = msg.Payload(codec="none", kind="values", parts=(), num_bytes=8, digest="0")
-            message = msg.Fragment(
+            make = partial(msg.Staged, order=action.order) if action.order else msg.Fragment
+            message = make(
                 generation=action.generation, fragment=p, version=action.version,
                 round=action.round, merged_upto=action.merged_upto, payload=info,
                 contents=action.contents,
@@ -361,6 +363,8 @@ class Fleet:
             self.theta[p] = action.values[f"w{p:03d}"].clone()
             self.history[p] = {self.core.run.versions[p]: self.theta[p]}
             self.core.initialized(p, now)
+        elif isinstance(action, act.Merge) and action.is_trial:
+            self.job(self.merge_s, lambda: self.core.merged(action, self.trial(action), self.now))
         elif isinstance(action, act.Merge):
             self.job(self.merge_s, lambda: self.merge(action))
         elif isinstance(action, act.Record):
@@ -402,6 +406,10 @@ class Fleet:
         self.saves = [*self.saves[-2:], saved]
         self.core.checkpointed(saved["state"], self.now)
 
+    def trial(self, action: act.Merge) -> act.MergeResult:
+        """What the guard finds in the parts of a commit."""
+        return act.MergeResult("", None, 0.0)
+
     def merge(self, action: act.Merge) -> None:
         self.merge_log.append((self.now, action))
         self.move(action, list(action.contributions))
@@ -411,7 +419,7 @@ class Fleet:
         p = action.fragment
         outer = self.config.algorithm.outer
         if action.reanchor:
-            self.theta[p], self.buffer[p] = average, torch.zeros_like(average)
+            self.theta[p], self.buffer[p] = average, self.buffer[p] * action.keeps_momentum
         else:
             delta = self.theta[p] - average
             momentum = outer["momentum"]
@@ -434,11 +442,14 @@ class Fleet:
             assert c.base[0] > self.rolled_back_in, "work from before a rollback was merged"
             row = self.intervals.setdefault((held.incarnation, p), [])
             begin = c.odometer - c.tokens
+            if action.reanchor:  # an average takes no work twice
+                account = self.core.run.tokens.accounts[held.incarnation]
+                begin = min(c.odometer, max(begin, account.settled(p)))
             assert all(begin >= end or c.odometer <= start for start, end, _ in row), (
                 f"tokens of {held.incarnation} merged twice: ({begin}, {c.odometer}] in {row}"
             )
             row.append((begin, c.odometer, action.round))
-            if isinstance(held.values, Rounded):
+            if isinstance(held.values, Rounded) and not action.reanchor:
                 self.check_rounding(held)
 
     def difference(self, upload: Contribution) -> dict[str, torch.Tensor]:
@@ -457,10 +468,11 @@ class Fleet:
 
     def check_rounding(self, held: Contribution) -> None:
         """What was left out of the last merged difference came with this one; nothing else did. A
-        new epoch may begin without it."""
+        new line may begin without it."""
         upload, key = held.values.upload, (held.incarnation, held.header.fragment)
         epoch, left = self.left_out.get(key, (0, None))
-        begins = upload.owed is None and epoch != held.header.epoch
+        is_new_line = epoch != held.header.epoch or self.current[held.learner].has_installed
+        begins = upload.owed is None and is_new_line
         assert begins or upload.owed == left, f"{key}: {upload.owed} instead of {left}"
         self.left_out[key] = (held.header.epoch, dict(upload.left_out))
 

@@ -29,7 +29,7 @@ def check_core(fleet: Any) -> None:
         age = fleet.now - round_.opened_s
         patience_s = [  # from the moment at which each is asked, after the others' head start
             min(asked.first_s - round_.opened_s, run.links.cycle_s)
-            + fleet.core.rounds.patience_s(round_, run.members[learner])
+            + fleet.core.rounds.patience_s(run.members[learner])
             for learner, asked in round_.unanswered.items()
         ]
         if held_back(round_):  # at the run's end, also by those who still hand in their last work
@@ -54,8 +54,8 @@ def check_core(fleet: Any) -> None:
 
 
 def held_bytes(run: Any) -> Counter[str]:
-    """Of the contributions that are in the syncer's memory, by learner."""
-    held = [one for round_ in run.book.all() for one in round_.ordered()]
+    """Of the contributions that are in the syncer's memory, by learner. Snapshots are on disk."""
+    held = [one for round_ in run.book.all() if not round_.reanchor for one in round_.ordered()]
     for waiting in (*run.book.final_inbox.values(), *run.book.early.values()):
         held += waiting.values()
     found: Counter[str] = Counter()
@@ -112,6 +112,9 @@ def check_learner(fleet: Any, life: Any) -> None:
     core = life.core
     if core.epoch < fleet.core.run.history.rollback_epoch:
         return  # it has not heard of the rollback, and all that it sends is refused
+    member = fleet.core.run.members.get(life.name)
+    if core.whole.snapshot or (member and member.apart):
+        return  # it counts off the work of its snapshot only when it installs the commit
     seen = (core.odometer, len(life.applied), tuple(account.ends), tuple(account.marks))
     if fleet.checked.get(id(life)) == seen:
         return

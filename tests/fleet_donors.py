@@ -97,7 +97,7 @@ class DonatingLife(Life):
         if self.core is not None and not self.training and self.alive and not self.ended:
             for out in self.core.boundary(now):
                 if isinstance(out, msg.Applied):
-                    self.saw_apply(out, now)
+                    self.saw_apply(out, now, is_whole=True)
                 self.link.say(out)
             if not self.core.loaded:
                 self.pump(now)

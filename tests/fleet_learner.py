@@ -105,6 +105,7 @@ class Life:
     training: bool = False
     ended: bool = False  # left in good order
     told: bool = False  # FinishNow
+    has_installed: bool = False  # a whole model, ever
     paused_until: float = 0.0
     steps: int = 0
     cut_until: float = 0.0
@@ -220,6 +221,8 @@ class Life:
             self.core.on_fragment(message, payload)
         elif isinstance(message, msg.Pull):
             self.core.on_pull(message, now)
+        elif isinstance(message, msg.Freeze):
+            self.core.on_freeze(message, now)
         elif isinstance(message, msg.Closed):
             self.core.on_closed(message.fragment, message.round)
         elif isinstance(message, msg.RoomUpTo):
@@ -276,18 +279,21 @@ class Life:
 
     def apply_and_answer(self, now: float) -> None:
         """Apply what has come, and answer what was asked."""
-        for out in self.core.boundary(now):
+        outgoing = self.core.boundary(now)
+        is_whole = any(isinstance(out, msg.Installed) for out in outgoing)
+        self.has_installed |= is_whole
+        for out in outgoing:
             if isinstance(out, Contribution):
                 self.link.contribute(out)
             else:
                 if isinstance(out, msg.Applied):
-                    self.saw_apply(out, now)
+                    self.saw_apply(out, now, is_whole)
                 self.link.say(out)
 
-    def saw_apply(self, applied: msg.Applied, now: float) -> None:
+    def saw_apply(self, applied: msg.Applied, now: float, is_whole: bool) -> None:
         """Versions only grow; how old the values were is kept."""
         p, run = applied.fragment, self.fleet.core.run
-        is_again = applied.reload and applied.version == self.newest.get(p)
+        is_again = (applied.reload or is_whole) and applied.version == self.newest.get(p)
         assert is_again or applied.version > self.newest.get(p, (-1, -1)), "an older version came"
         self.newest[p] = applied.version
         self.applied.append((now, p, applied.version, run.versions[p] if run.versions else None))

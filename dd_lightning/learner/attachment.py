@@ -41,6 +41,7 @@ from dd_lightning.protocol.messages import (
     Extra,
     FinishNow,
     Fragment,
+    Freeze,
     Initial,
     Message,
     Pull,
@@ -101,7 +102,6 @@ class Attachment:
         self.saved_digest = ""  # of the weights that `Join.saved` speaks of
         self._has_resumed = False
         self._has_compared = False
-        self._has_given_up = False  # the module has other weights than those that were trained
         self.other_state: OtherState | None = None  # from the load on
         self._extra_sent: dict[int, tuple[RoundKey, Snapshot]] = {}  # by fragment
         self._extra_came: dict[int, tuple[Extra, ...]] = {}  # with fragments that are not applied
@@ -194,6 +194,8 @@ class Attachment:
             self._extra_came[message.fragment] = message.payload.extra
         elif isinstance(message, Pull):
             core.on_pull(message, delivery.arrived_s)
+        elif isinstance(message, Freeze):
+            core.on_freeze(message, delivery.arrived_s)
         elif isinstance(message, Closed):
             core.on_closed(message.fragment, message.round)
         elif isinstance(message, RoomUpTo):
@@ -259,8 +261,7 @@ class Attachment:
     @property
     def has_trained_weights(self) -> bool:
         """Whether the module holds the weights of which the core speaks."""
-        is_swapped = self._own is not None or self._has_given_up
-        return self.is_admitted and self.core.loaded and not (self.core.reloading or is_swapped)
+        return self.is_admitted and self._own is None and bool(self.core.join_state().versions)
 
     def resume_saved_weights(self) -> None:
         """Go on from the checkpoint's weights, once, if the syncer has asked for that."""
@@ -347,19 +348,14 @@ class Attachment:
         for fragment, tensors in theta.items():
             self.values.write(fragment, tensors)
 
-    def give_up_work(self) -> None:
-        """After the last step: nothing more is read from the module. The syncer books the loss."""
-        self._has_given_up = True
-        for state in self.core.fragments:
-            state.steps, state.tokens, state.last_merged = 0, 0, None
-
     @property
     def knows_theta(self) -> bool:
         """Whether `theta` can tell: not where only the module had them, and no longer does."""
-        return not self._has_given_up or all(map(self._came_last, range(self.core.num_fragments)))
+        core = self.core
+        return not core.has_given_up or all(map(self._came_last, range(core.num_fragments)))
 
     def _came_last(self, fragment: int) -> Mapping[str, Tensor] | None:
-        kept = self.core.fragments[fragment].anchor if self._has_given_up else None
+        kept = self.core.fragments[fragment].anchor if self.core.has_given_up else None
         return self.core.came_last.get(fragment) or kept
 
     def theta(self) -> dict[str, Tensor]:

@@ -335,7 +335,7 @@ class LearnerSession:
         syncer = self._syncer
         reach("learner.finished")
         if withholds:
-            syncer.give_up_work()
+            self.core.give_up()
             self._report()
         else:
             self._other_state.finish()

@@ -93,7 +93,8 @@ class Account:
         """
         self.saw(odometer)
         self.advance(fragment, odometer - tokens, "", sink)
-        self.merged[fragment] += tokens
+        # A snapshot also holds the work of an earlier one whose commit was not installed.
+        self.merged[fragment] += min(tokens, max(0, odometer - self.settled(fragment)))
         self.ends[fragment] = odometer
         self.merged_upto[fragment] = key
 

@@ -72,6 +72,7 @@ class SendFragment:
     keep: bool = False  # as in `Fragment`
     is_held: bool = False  # the learner has these values, so the header alone is sent
     contents: Contents | None = None
+    order: int = 0  # above 0, the message is `Staged`
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,9 +96,10 @@ class RelayState:
 class Merge:
     """Merge `contributions` (ordered by learner) into `fragment`, then call `core.merged(...)`.
 
-    `version`: the one that it becomes. `reanchor`: the learners have trained on beyond the
-    checkpoint (`lineage.py`). Θ becomes the weighted average of the contributed values, the outer
-    optimizer's state begins anew, and no outer step is made.
+    `version`: the one that it becomes. `reanchor`: it is a part of a commit
+    (`recovery/passes.py`). Θ becomes the weighted average of the learners' weights, the outer
+    optimizer's state begins anew, and no outer step is made. The guard judges a commit beforehand,
+    in a merge that `is_trial` and changes nothing.
     """
 
     epoch: int
@@ -110,6 +112,8 @@ class Merge:
     rule: str = ""  # what `algorithm.merge=auto` stands for in this merge
     downloads: DownloadPlan = field(default_factory=DownloadPlan)
     stretch: float = 1.0  # rounds are so many times rarer than planned, since all links are thin
+    is_trial: bool = False
+    keeps_momentum: bool = False  # a commit does if its work is no longer than a round's may be
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,7 @@ from dd_lightning.protocol.messages import (
     SendInitial,
     Welcome,
 )
+from dd_lightning.protocol.recovery.lineage import NEAR
 from dd_lightning.protocol.room import needs_places_ahead
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RefusalRows, RunState
@@ -411,7 +412,18 @@ class Admission:
         if self._is_undone(living):
             return join
         self._learn_from(living)
-        return living if run.survivors.is_worth_resuming(living) else join
+        return living if self._is_worth_resuming(living) else join
+
+    def _is_worth_resuming(self, saved: Join) -> bool:
+        """Whether a checkpoint's weights hold clearly more tokens than the global ones."""
+        run, (steps, tokens) = self.run, max(saved.pending)
+        batch = run.sizes.batch or tokens / max(1, steps)
+        held = min(
+            run.lineage.weights(p, version, saved.contents_of(p, version), *saved.pending[p]).tokens
+            for p, version in enumerate(saved.versions)
+        )
+        usual = batch * run.config.algorithm.sync_every * run.links.stretch
+        return held > run.lineage.worth + NEAR * usual
 
     def _is_undone(self, join: Join) -> bool:
         """Whether the run has gone back since the learner got its weights."""
@@ -473,10 +485,6 @@ class Admission:
         if not continues:
             self.rounds.offers.holds_nothing(member)
             return
-        if run.merges == 0 and not run.started:
-            # Resumed before the first checkpoint: what the last epoch merged lives on in those who
-            # continue, and their average is nearer to it than version 0, one learner's values.
-            run.fragments.reanchor = set(fragments)
         self.rounds.offers.holds(member, join.versions)
         member.account.saw(join.odometer)
         cause = "rollback" if any(version[0] < run.epoch for version in member.versions) else ""
@@ -484,7 +492,6 @@ class Admission:
             cause = "unrecorded"
         for fragment in fragments[: len(join.pending)]:
             self._settle(member, fragment, cause)
-        self.rounds.offers.returned(member)
 
     def _settle(self, member: Member, fragment: int, cause: str) -> None:
         """Book as lost the work that the learner no longer holds. Where a round may still merge
@@ -565,7 +572,6 @@ class Admission:
             return
         was_finishing = member.state == FINISHING
         member.state = state
-        run.shortfalls.left(member)
         run.attendance.left(member, cause, now)
         if state == GONE and was_finishing:
             run.sizes.forget(member.learner)

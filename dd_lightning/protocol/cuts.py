@@ -35,6 +35,7 @@ from dd_lightning.protocol.messages import (
     TakeCut,
     Welcome,
 )
+from dd_lightning.protocol.run_parts import MERGING
 from dd_lightning.protocol.run_state import Round, SyncerPlugin
 
 if TYPE_CHECKING:
@@ -265,7 +266,8 @@ class Cuts(SyncerPlugin):
         step_s = 2 * (median_step(run.training) or 0.0) + run.config.timeouts.round  # it may wait
         patience_s = self._hold_s + steps_to_go * step_s
         # one that still downloads its first weights has nothing to record, and may take minutes
-        loaded = [m for m in run.live if not self._is_downloading(m)] or run.live
+        following = [m for m in run.live if not m.apart]
+        loaded = [m for m in following if not self._is_downloading(m)] or following
         parts = {m.learner: CutPart(m, now) for m in loaded}
         self.in_progress = CutInProgress(cut, now, now + patience_s, at_clock, parts)
         for member in loaded:
@@ -291,6 +293,8 @@ class Cuts(SyncerPlugin):
             return "its rounds have not started yet"
         if not run.live:
             return "no learner is there"
+        if run.recovery.is_under_way or all(member.apart for member in run.live):
+            return "a recovery is under way; ask again once `dd-lightning status` shows merges"
         return ""
 
     def _common_clock(self) -> int:
@@ -373,6 +377,8 @@ class Cuts(SyncerPlugin):
             self._fail("no learner that was asked is left", now)
         elif self._core.ending.decided is not None:
             self._fail("the run is ending", now)
+        elif self.run.recovery.is_under_way and cut.phase == WAITS_FOR_RECORDS:
+            self._fail("a recovery has begun; ask again once it is over", now)
         elif now >= cut.deadline_s:
             self._fail(self._too_late(cut), now)
         elif cut.phase == WAITS_FOR_RECORDS:
@@ -558,7 +564,7 @@ class Cuts(SyncerPlugin):
 class CutRestore(SyncerPlugin):
     """Goes on with the run that the cut was taken of: the same state, in a new epoch.
 
-    Versions and rounds keep their numbers, the outer momentum stays, nothing is re-anchored, and
+    Versions and rounds keep their numbers, the outer momentum stays, no recovery is needed, and
     the rounds that were open are open again. They close, and new ones open, once every learner of
     the cut is back with its part, or `timeouts.reanchor` after the first join. What a learner held
     that does not come is lost (`dead`). One that lived on beside the restore takes Θ as it is, and
@@ -582,7 +588,7 @@ class CutRestore(SyncerPlugin):
         core.checkpoints.request()  # what `--resume` would find is of the run before
         core.restored_from = self._state["cut"]["id"]
         run = self.run
-        run.fragments.reanchor = set(self._state["reanchor"])
+        run.recovery.phase = MERGING  # its learners go on where they were
         run.fragments.made_by = [self._moved(key) for key in self._state["cut"]["made_by"]]
         for account in run.tokens.accounts.values():
             account.merged_upto = [key and self._moved(key) for key in account.merged_upto]

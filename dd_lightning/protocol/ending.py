@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from dd_lightning.errors import NO_QUORUM
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.actions import MOVED, Done
-from dd_lightning.protocol.bandwidth.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.bandwidth.participation import upload_bits
 from dd_lightning.protocol.clock.last_merge import LastMerge
 from dd_lightning.protocol.clock.progress import RunProgress
@@ -26,6 +25,7 @@ from dd_lightning.protocol.members import FINISHING, GONE, JOINING, Final, Membe
 from dd_lightning.protocol.messages import (
     BY_ITSELF,
     HELD,
+    STOPPED_EARLY,
     Contributed,
     ContributionHeader,
     FinishNow,
@@ -115,9 +115,11 @@ class RunEnding:
         self._tell_stragglers(now)
         self.progress.tell_the_end(now)
         for member in self.run.in_state(FINISHING):
-            if self.run.survivors.is_reserve(member):
+            if self.run.recovery.is_under_way:
                 member.handed_in_s = now
                 continue
+            if member.apart is not None and not member.has_handed_in:
+                self._leave_out(member)
             if not member.has_handed_in and self.last.goes_without(member):
                 self._leave_out(member)
                 cause = "busy CPU" if self.run.links.cpu_limit(member) else "thin link"
@@ -128,8 +130,22 @@ class RunEnding:
             self.rounds.offers.finished(member)
             self._ask(member, now)
             self._count_wait(member, now)
-        self._open_last_rounds(now)
-        self._release(now)
+        if not self.run.recovery.is_under_way:
+            self._open_last_rounds(now)
+            self._release(now)
+
+    def count_finished(self, now: float) -> None:
+        """Let learners that have made their last step end the run, once it is known whose weights
+        the run goes on with."""
+        run = self.run
+        for member in () if run.recovery.is_under_way else run.in_state(FINISHING):
+            reason, member.finish_reason = member.finish_reason, None
+            if reason is None:
+                continue
+            is_early = self.is_short(member) or self.progress.has_run_ahead(member)
+            if reason != STOPPED_EARLY and not is_early:
+                run.exits.is_plan_done = True
+                self.progress.finished(member, now)
 
     # ------------------------------------------------------------------ last contributions
 
@@ -137,8 +153,7 @@ class RunEnding:
         """The learner has done its last step."""
         member.handed_in_s = now
         member.finals = {fragment: Final() for fragment in range(len(self.run.versions))}
-        survivors = self.run.survivors
-        is_needed = survivors.stands_by(member) or survivors.carries_any(member)
+        is_needed = self.run.recovery.is_under_way or (member.apart and member.apart.is_richer)
         if member.is_after_end:
             self._leave_out(member)
         elif self.last.was_missed_by(member) and not is_needed:
@@ -156,9 +171,7 @@ class RunEnding:
         for fragment, final in member.finals.items():
             final.was_dropped, final.done = final.pull is not None and not final.done, True
             self.run.book.final_inbox.get(fragment, {}).pop(member.learner, None)
-            # before a re-anchor, its own weights may be newer
-            is_current = fragment not in self.run.fragments.reanchor
-            if is_current and member.versions[fragment] != self.run.versions[fragment]:
+            if not member.apart and member.versions[fragment] != self.run.versions[fragment]:
                 self.rounds.downloads.offer(member, fragment)
 
     def keeps_waiting(self, member: Member, now: float) -> bool:
@@ -166,9 +179,7 @@ class RunEnding:
         bounds of its own: `timeouts.flush` stands still meanwhile."""
         if member.state != FINISHING or member.released:
             return False
-        if self.last.waits(now) or self.run.recovery_wait.holds_merges:
-            return True
-        if self.run.survivors.is_reserve(member):
+        if self.last.waits(now) or self.run.recovery.is_under_way:
             return True
         if not self.last.is_due or self._is_uploading(member):
             return False
@@ -183,9 +194,7 @@ class RunEnding:
         """Return by when the finished learner's link should have brought its next upload."""
         if not self._is_uploading(member):
             return member.handed_in_s
-        is_whole = self.run.survivors.carries_any(member)
-        size = cost(WHOLE_BITS) if is_whole else 1.0
-        return member.handed_in_s + size * self.run.links.upload_s(member)
+        return member.handed_in_s + self.run.links.upload_s(member)
 
     def _is_uploading(self, member: Member) -> bool:
         """Whether some of the finished learner's last work is still to arrive."""
@@ -233,8 +242,6 @@ class RunEnding:
             bits = upload_bits(run, member, fragment)
             held = bits or holding.is_pulled_as_held(member, fragment)
             is_kept = bits or self.rounds.kept.will_keep(fragment, member.versions[fragment])
-            is_kept = is_kept or run.survivors.catch_ups.is_due(member, fragment)
-            is_kept = is_kept and not run.survivors.carries(member, fragment)
             pull = Pull(
                 generation=member.generation,
                 epoch=run.epoch,
@@ -330,7 +337,7 @@ class RunEnding:
         A fragment for which nothing was handed in gets a cancelled round, so that numbers and
         fragment order go on without a gap."""
         run, book = self.run, self.run.book
-        while self._anything_handed_in() and run.initialized and not run.recovery_wait.awaited:
+        while self._anything_handed_in() and run.initialized:
             is_quiet, fragment = self._is_quiet(now), book.fragment_of(book.next_round)
             if not (is_quiet or self.rounds.room.is_clogged) or book.busy(fragment):
                 return
@@ -356,8 +363,6 @@ class RunEnding:
         fill its room, as they are merged only after that round: its turn comes again."""
         final = member.finals[fragment]
         if final.done or member.released or self._handed_in(member.learner, fragment):
-            return False
-        if self.run.survivors.is_reserve(member):
             return False
         return not final.waits or self.run.book.in_flight > 0
 
@@ -388,8 +393,7 @@ class RunEnding:
 
     def _name_lost_work(self, member: Member) -> None:
         """Warn if some fragment lacks more of the learner's last steps than is usual."""
-        owed = [fragment for fragment, final in member.finals.items() if not final.is_outdone]
-        run, steps = self.run, max(map(member.unmerged_steps, owed), default=0)
+        run, steps = self.run, max(map(member.unmerged_steps, member.finals), default=0)
         turn = run.config.algorithm.sync_every / run.links.of(member).up.allowance.share
         if steps > USUAL_TURNS * turn * run.links.stretch:
             member.lost_steps = steps
@@ -408,7 +412,7 @@ class RunEnding:
         )
 
     def _has_all_versions(self, member: Member) -> bool:
-        return all(
+        return not member.apart and all(
             version in (member.versions[fragment], member.outbox.arrived.get(fragment))
             for fragment, version in enumerate(self.run.versions)
         )
@@ -417,7 +421,8 @@ class RunEnding:
         """Tell the learner that it may go."""
         together, lost = member.has_final_weights, member.lost_steps
         released = Released(generation=member.generation, together=together, lost_steps=lost)
-        if member.finals and not (released.together or self._can_get_final_weights(member)):
+        is_exact = self._can_get_final_weights(member) and not member.apart
+        if member.finals and not (released.together or is_exact):
             released = replace(released, lacks=tuple(self.run.versions))
         self.run.say(member.session, released)
 
@@ -530,8 +535,7 @@ class RunEnding:
         self.rounds.refused.close()
         if not self.is_moving:
             self._close_accounts()
-            for fragment in range(len(run.versions)):
-                run.shortfalls.settle(fragment, is_final=True)
+            run.shortfalls.went_on()
         status, reason = self.decided
         run.end_problem(WAITING)
         if not self.is_moving and (never_came := self.planned.never_came):
@@ -559,7 +563,7 @@ class RunEnding:
         run = self.run
         if not run.arrivals.ever_joined:
             return self._nobody_came_back(now)
-        if run.live or self.planned.are_awaited(now) or run.recovery_wait.awaited:
+        if run.live or self.planned.are_awaited(now) or run.recovery.awaited:
             return None
         if run.expects_rejoin(now) or self._awaits_known(now) or self.planned.may_hold_work(now):
             return None

@@ -20,7 +20,6 @@ class State(Enum):
 
 
 class Event(Enum):
-    RETURNED = auto()  # it has joined again, with weights that are to be merged as they are
     MISSED = auto()  # a version was made without its work
     EXCHANGED = auto()  # its upload was accepted, or it has applied a newer version
     EMPTIED = auto()  # it has finished, and has no work left for a merge
@@ -28,7 +27,6 @@ class Event(Enum):
 
 
 TRANSITIONS = {  # any other event leaves the state as it is
-    (State.FOLLOWING, Event.RETURNED): State.AS_HELD,
     (State.FOLLOWING, Event.MISSED): State.WITHHELD,
     (State.AS_HELD, Event.MISSED): State.WITHHELD,
     (State.AS_HELD, Event.EXCHANGED): State.FOLLOWING,

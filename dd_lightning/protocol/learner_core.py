@@ -30,23 +30,28 @@ from dd_lightning.protocol.messages import (
     Contribution,
     ContributionHeader,
     Fragment,
+    Freeze,
+    Installed,
     Nothing,
     Payload,
     Pull,
     RoundKey,
     Saved,
+    SnapshotPart,
+    Staged,
     Verdict,
     Version,
     Welcome,
 )
 from dd_lightning.protocol.recovery.lineage import OUTDATED
+from dd_lightning.protocol.recovery.whole_model import WholeModel
 from dd_lightning.protocol.safeguards.guard import DEFERRED
 
 NOTHING_HELD: Version = (-1, -1)
 NO_ROUND: RoundKey = (-1, -1)
 
 Tensors = Mapping[str, Tensor]
-Outgoing = Contribution | Nothing | Applied
+Outgoing = Contribution | Nothing | Applied | Installed
 """What a boundary hands out; generation 0 in its headers, the link fills in the current one."""
 
 
@@ -118,7 +123,6 @@ class FragmentState:
     times: int = 0  # that it was sent since we were admitted
     lost: int = -1  # after so many times it had not arrived; -1: not known
     merged_round: RoundKey | None = None  # the round that merged it, until the next apply
-    last_merged: RoundKey | None = None  # the same, and after it
     applied_round: RoundKey = NO_ROUND  # the round that made `version`
     closed: RoundKey = NO_ROUND  # rounds up to this one are closed, as far as we know
     base: Tensors | None = None  # to rebase: the global values that later work builds on
@@ -154,9 +158,12 @@ class FragmentState:
         self.tokens = min(self.tokens, odometer - merged.header.odometer)
         self.steps = min(self.steps, step - merged.header.step)
         self.base = merged.reference
+        if held := self.contents:  # our weights keep that work, whatever becomes of the merge
+            work = merged.work
+            self.contents = Contents(held.tokens + work.tokens, held.step + work.steps)
         if merged.anchor is not None:  # else it went as values, and what is owed still is
             self.owed = merged.left_out
-        self.last_sent, self.merged_round, self.last_merged = None, merged_upto, merged_upto
+        self.last_sent, self.merged_round = None, merged_upto
 
     @property
     def is_lost(self) -> bool:
@@ -274,6 +281,8 @@ class LearnerCore:
     rate_factor: float = field(default=1.0, init=False)  # set by the loop, for the guard
     fragments: list[FragmentState] = field(init=False)
     schedule: OwnSchedule = field(init=False)
+    whole: WholeModel = field(default_factory=WholeModel, init=False)
+    has_given_up: bool = field(default=False, init=False)  # the module has other weights by now
 
     def __post_init__(self) -> None:
         self.fragments = [FragmentState() for _ in range(self.num_fragments)]
@@ -321,6 +330,11 @@ class LearnerCore:
             return
         self._enter(message.version[0])
         state = self.fragments[message.fragment]
+        if isinstance(message, Staged) and message.order != self.whole.installed:
+            self.whole.stage(message, tensors)
+            return
+        if self.whole.stays_frozen_in(message.round):
+            return
         state.closed = max(state.closed, message.round)
         if state.arrived is not None and message.version <= state.arrived[0].version:
             return
@@ -334,6 +348,8 @@ class LearnerCore:
         if pull.epoch < self.epoch:
             return
         self._enter(pull.epoch)
+        if self.whole.stays_frozen_in(pull.key):
+            return
         self.pace = pull.pace
         state = self.fragments[pull.fragment]
         if state.last_sent is not None and state.last_sent.header.key == pull.key:
@@ -343,6 +359,12 @@ class LearnerCore:
             return
         is_repeat = before is not None and pull.key == before.pull.key
         state.pull = PendingPull(pull, before.arrived_s if before and is_repeat else now)
+
+    def on_freeze(self, freeze: Freeze, now: float) -> None:
+        """The syncer asks for a snapshot of all fragments, or for the parts that it lacks."""
+        if freeze.epoch >= self.epoch and not (self.reloading or self.has_given_up):
+            self._enter(freeze.epoch)
+            self.whole.ask(freeze, now)
 
     def on_closed(self, fragment: int, round_: RoundKey) -> None:
         """Rounds of that fragment up to `round_` take no more: there is nothing to wait for."""
@@ -372,6 +394,7 @@ class LearnerCore:
         the next step's gradients, which come through those still to be replaced. Nothing is
         contributed until then, and the steps in between are lost (`absent`).
         """
+        self.whole.thaw()
         for state in self.fragments:
             state.reload, state.last_sent, state.awaited = True, None, None
             state.owed = None  # to a Θ that we have left
@@ -381,6 +404,12 @@ class LearnerCore:
         self.finishing = True
         for state in self.fragments:
             state.awaited = None
+
+    def give_up(self) -> None:
+        """After the last step: nothing more may be read from the module."""
+        self.has_given_up = True
+        for state in self.fragments:
+            state.steps = state.tokens = 0
 
     # ------------------------------------------------------------------ what it says
 
@@ -397,11 +426,18 @@ class LearnerCore:
     @property
     def reload_is_due(self) -> bool:
         """Whether that whole Θ has come: the next boundary applies it."""
-        return self.reloading and all(state.arrived or not state.reload for state in self.fragments)
+        has_come = all(state.arrived or not state.reload for state in self.fragments)
+        return self.reloading and (has_come or self._install_is_due)
+
+    @property
+    def _install_is_due(self) -> bool:
+        return len(self.whole.staged) == self.num_fragments
 
     @property
     def has_something_due(self) -> bool:
         """Whether a boundary may read or change values although no message has come."""
+        if self._install_is_due or self.whole.freeze is not None:
+            return True
         return self.algorithm.wait == "overlap" or any(
             state.arrived is not None or state.pull is not None for state in self.fragments
         )
@@ -413,20 +449,15 @@ class LearnerCore:
 
     def join_state(self, data_position: int = 0) -> JoinState:
         """What a join says. While we wait for a whole Θ, nothing that could be built on."""
-        keeps = self.loaded and not self.reloading
+        keeps = self.loaded and not (self.reloading or self.has_given_up)
         return JoinState(
             self.step,
             self.odometer,
             tuple(state.version for state in self.fragments) if keeps else (),
-            tuple((one.steps, one.tokens or int(self._may_repeat(one))) for one in self.fragments),
+            tuple((one.steps, one.tokens) for one in self.fragments),
             data_position,
             contents=tuple([state.contents for state in self.fragments]) if keeps else (),
         )
-
-    def _may_repeat(self, state: FragmentState) -> bool:
-        """Whether our last work is merged. A crash may undo that merge, and no later work would
-        bring it back. So a join keeps one token open, to hand in the weights with once more."""
-        return self.finishing and state.last_merged is not None and not state.has_work
 
     def unwritten(self, index: int) -> Tensors:
         """Return the weights that we hold of a fragment, if they are not in the module."""
@@ -446,14 +477,15 @@ class LearnerCore:
 
     def must_wait(self, now: float) -> bool:
         """`wait: overlap`: whether a round that we contributed to `overlap` steps ago is still to
-        be applied, or a contribution still waits for room. Bounded by `round_timeout_s`."""
+        be applied, or a contribution still waits for room, or a snapshot for its commit.
+        Bounded by `round_timeout_s`."""
         overdue = [
             state
             for state in self.fragments
             if state.awaited is not None
             and (state.held_back or self.step - state.awaited[1] >= self.algorithm.overlap)
         ]
-        if not overdue:
+        if not overdue and not (self.whole.snapshot and self.algorithm.wait == "overlap"):
             self.schedule.wait_began_s = None
             return False
         if self.schedule.keep_waiting(now):
@@ -483,11 +515,15 @@ class LearnerCore:
         Args:
             unlimited: no step waits for the copies, as at the start of a validation.
         """
+        if self._install_is_due:
+            return self._install()
         if self.reloading:
             if not self.reload_is_due:
                 return []
             self.reloads += 1
             return self._apply_arrived(None)
+        if self.whole.freeze is not None or self.whole.snapshot:
+            return self._answer_freeze(now)
         most = 2 * self.pace * -(-self.num_fragments // self.algorithm.sync_every)
         free = unlimited or self.finishing or not self.loaded
         out = self._apply_arrived(None if free or self.algorithm.wait == "overlap" else most)
@@ -495,6 +531,55 @@ class LearnerCore:
         out += self._answer_pulls(now, None if free else most)
         out += self._send_what_has_room()
         return out
+
+    def _answer_freeze(self, now: float) -> list[Outgoing]:
+        """Take the snapshot that is asked for, and send its missing parts. Nothing else is
+        exchanged until a whole model is installed, since the later steps are measured from it."""
+        freeze = self.whole.freeze
+        if freeze is not None and self.whole.frozen_by != freeze.order:
+            waited_s = now - self.whole.asked_s
+            self.whole.thaw()  # two snapshots are never in memory together
+            parts = [self._frozen(index, freeze, waited_s) for index in range(self.num_fragments)]
+            self.whole.keep(freeze, parts)
+        return [] if freeze is None else [*self.whole.answer(freeze)]
+
+    def _frozen(self, index: int, freeze: Freeze, waited_s: float) -> Contribution:
+        state = self.fragments[index]
+        state.settle(freeze.merged_upto[index], self.step, self.odometer)
+        if came := self.unwritten(index):
+            self.values.write(index, self.values.near(came))
+        first = freeze.first_round  # round r is of fragment (r − 1) mod P
+        key = (freeze.epoch, first + (index - first + 1) % self.num_fragments)
+        made = self._contribution(index, key, waited_s, as_values=not freeze.bits, bits=freeze.bits)
+        state.last_sent = state.arrived = state.pull = state.awaited = None
+        header = SnapshotPart(**structs.asdict(made.header), contents=state.contents)
+        return replace(made, header=header)
+
+    def _install(self) -> list[Outgoing]:
+        """Apply all staged fragments. If they are the commit of our snapshot, the steps since then
+        stay on top of them. Otherwise they overwrite all of our work."""
+        whole = self.whole
+        keeps = whole.is_commit_of_snapshot
+        self.reloads += self.reloading
+        applied: list[Outgoing] = []
+        for index, state in enumerate(self.fragments):
+            state.arrived, state.pull, state.awaited = whole.staged[index], None, None
+            state.last_sent = whole.snapshot[index] if keeps else None
+            state.closed = max(state.closed, state.arrived[0].round)
+            applied.append(self._apply(index, "rebase" if keeps else "overwrite"))
+            state.owed = None  # to a line that has ended
+        for _ in self.schedule.due_rounds(self.step):
+            pass  # `wait: overlap`: the rounds of that time are over
+        installed = Installed(
+            generation=0,
+            order=whole.end(),
+            step=self.step,
+            odometer=self.odometer,
+            versions=tuple(state.version for state in self.fragments),
+            contents=tuple(state.contents for state in self.fragments),
+            kept_tokens=max(state.tokens for state in self.fragments),
+        )
+        return [installed, *applied]
 
     def _apply_arrived(self, limit: int | None) -> list[Outgoing]:
         ready = [
@@ -512,16 +597,16 @@ class LearnerCore:
             return self.step - state.awaited[1] >= self.algorithm.overlap
         return True
 
-    def _apply(self, index: int) -> Applied:
+    def _apply(self, index: int, mode: str = "") -> Applied:
         state = self.fragments[index]
         assert state.arrived is not None
         (message, arrived), state.arrived = state.arrived, None
         state.settle(message.merged_upto, self.step, self.odometer)
         tokens_before, settled, is_reload = state.tokens, state.merged_round, state.reload
         fresh = not self.loaded or state.reload
-        mode, state.has_kept = self._mode(state, message), message.keep
+        keeps_buffers = not mode and self._keeps_buffers(state.version, message.version)
+        mode, state.has_kept = mode or self._mode(state, message), message.keep
         state.is_rounded = is_rounded(message.payload)
-        keeps_buffers = self._keeps_buffers(state.version, message.version)
         self._write(index, state, arrived, "overwrite" if fresh else mode, keeps_buffers)
         state.version, state.merged_round, state.reload = message.version, None, False
         state.applied_round, state.contents = message.round, message.contents
@@ -688,11 +773,6 @@ class LearnerCore:
             assert pending is not None
             pull = pending.pull
             state.settle(pull.merged_upto, self.step, self.odometer)
-            is_undone = state.version[0] < pull.epoch and pull.merged_upto != state.last_merged
-            if is_undone and self._may_repeat(state):
-                if came := self.unwritten(index):
-                    self.values.write(index, self.values.near(came))
-                state.steps, state.tokens = self.algorithm.sync_every, 1
             if state.is_ahead_of(pull) and state.held_back:
                 state.last_sent = state.awaited = None  # this round takes its work instead
             last = state.last_sent
@@ -834,7 +914,7 @@ class LearnerCore:
         comes again."""
         if epoch <= self.epoch:
             return
-        self.epoch = epoch
+        self.epoch, self.whole = epoch, WholeModel()
         for state in self.fragments:
             state.pull = state.awaited = state.owed = None
             if state.arrived is not None and state.arrived[0].version[0] < epoch:

@@ -32,8 +32,10 @@ from dd_lightning.protocol.messages import (
     Finish,
     FinishNow,
     Fragment,
+    Freeze,
     Goodbye,
     Initial,
+    Installed,
     Join,
     Lease,
     Message,
@@ -48,6 +50,7 @@ from dd_lightning.protocol.messages import (
     RoomUpTo,
     RoundKey,
     SendInitial,
+    Staged,
     Stay,
     Verdict,
     Version,
@@ -190,6 +193,7 @@ class LearnerLink:
         self._join_sent_s = self._heard_s = now
         self._retry = JoinRetry()
         self._finish: Finish | None = None
+        self._installed: Installed | None = None  # said with each report, until it is answered
         self._uploads: dict[tuple[type[Message], int], Contribution] = {}  # by kind and fragment
         self._actions: list[LinkAction] = []
 
@@ -348,6 +352,8 @@ class LearnerLink:
 
     def _is_for_training(self, message: Message, now: float) -> bool:
         """Do what the link has to do with a message; whether the training side is to have it."""
+        if isinstance(message, Fragment | Freeze | Pull) and not isinstance(message, Staged):
+            self._installed = None
         if isinstance(message, Fragment):
             if message.version[0] < self.epoch:
                 return False
@@ -362,7 +368,7 @@ class LearnerLink:
         elif isinstance(message, Stay) and self._connect_by_s is not None:
             self._connect_by_s = now + self._first_values_s  # their upload has advanced
             return False
-        elif isinstance(message, Pull):
+        elif isinstance(message, Pull | Freeze):
             return message.epoch >= self.epoch
         elif isinstance(message, Closed):
             self._drop_closed(message.fragment, message.round)
@@ -392,7 +398,9 @@ class LearnerLink:
         contribution waits behind it."""
         if self.phase != ATTACHED:
             return
-        key = (type(contribution.header), contribution.header.fragment)
+        header = contribution.header
+        kind = ContributionHeader if isinstance(header, ContributionHeader) else type(header)
+        key = (kind, header.fragment)
         self._uploads.pop(key, None)  # the new one goes behind all others
         self._uploads[key] = contribution
 
@@ -400,6 +408,8 @@ class LearnerLink:
         """Send now. While detached it is left out: the next join states what is held."""
         if isinstance(message, Applied):
             self._applies.said(message, self.progress.pings)
+        elif isinstance(message, Installed):
+            self._installed = message
         self.send(message)
 
     def send(self, message: Any) -> None:
@@ -564,11 +574,11 @@ class LearnerLink:
     def _send_progress(self, now: float) -> None:
         report = self.progress.message(self.held, self.last_error, now)
         self.send(report if self._received else replace(report, digests=self._digests))
-        if self._finish is not None:
-            self.send(self._finish)
+        for repeated in filter(None, (self._installed, self._finish)):
+            self.send(repeated)
 
     def _drop(self, phase: str) -> None:
-        self.phase = phase
+        self.phase, self._installed = phase, None
         self._uploads.clear()
         self._ahead.clear()
         for plugin in self._plugins:

@@ -7,18 +7,19 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 from typing import Any
 
 from dd_lightning.algorithm.grace import Lateness, StepTime
 from dd_lightning.protocol.accounts import Account
-from dd_lightning.protocol.messages import Join, Pull, Version
+from dd_lightning.protocol.messages import Contents, Join, Pull, Version
 
 JOINING, TRAINING, PAUSED, FINISHING = "joining", "training", "paused", "finishing"
 GONE, LOST = "gone", "lost"
 LIVE = frozenset({JOINING, TRAINING, PAUSED, FINISHING})
+AT_HAND = (TRAINING, FINISHING)  # the states in which a learner can be asked for its weights
 
 CLOCK_SLACK = 8  # steps that a learner's schedule clock may be behind the run's
 KEPT_STEPS = 2048  # boundaries whose durations are kept for the quantiles
@@ -98,7 +99,6 @@ class Final:
     needs_values: bool = False  # a difference has come whose base is not kept
     done: bool = False  # it holds nothing of it any more
     was_dropped: bool = False  # it was asked for, and then not waited for
-    is_outdone: bool = False  # the merge took longer work of the same time instead
 
 
 @dataclass(slots=True)
@@ -117,6 +117,45 @@ class Pace:
     sent_back: tuple[int, int] | None = None  # the first `Clock` after its reload
     rate: float | None = None  # its learning rate
     rate_agreed: tuple[int, int] | None = None  # progress and step when that was like the others'
+
+
+@dataclass(slots=True)
+class Standing:
+    """A learner's whole model, as `recovery/worth.py` compares it. Without `bases` it has none.
+
+    Attributes:
+        account: by whose odometer the model grows; None for a snapshot.
+        bases: what the global version under each fragment contains.
+        measured: the learner's own tokens in each fragment, at that `odometer`.
+        to_hand_in: the fragments in which ordinary rounds are still to ask for its own work.
+        order: of the `Staged` fragments that it is sent; 0 while it gets none.
+        unsent: the fragments of that order that have not yet left.
+        rests_until_s: no pass is begun for it until then, since its upload has failed.
+    """
+
+    account: Account | None
+    versions: tuple[Version, ...] = ()
+    bases: Sequence[Contents] = ()
+    measured: Sequence[int] = ()
+    odometer: int = 0
+    is_richer: bool = False  # than the global model, at the last review
+    to_hand_in: set[int] = field(default_factory=set)
+    has_handed_in: bool = False
+    order: int = 0
+    unsent: set[int] = field(default_factory=set)
+    rests_until_s: float = -math.inf
+
+    @property
+    def own(self) -> list[int]:
+        """The learner's own tokens in each fragment by now."""
+        since = self.account.odometer - self.odometer if self.account else 0
+        return [tokens + since for tokens in self.measured]
+
+    @property
+    def worth(self) -> int:
+        """The tokens in the poorest fragment."""
+        pairs = zip(self.bases, self.own, strict=True)
+        return min((base.tokens + own for base, own in pairs), default=0)
 
 
 @dataclass(slots=True)
@@ -164,6 +203,8 @@ class Member:
     versions: list[Version] = field(default_factory=list)  # applied; `offers.py` owns it
     on_tape: dict[int, Version] = field(default_factory=dict)  # newest apply on the tape
     outbox: FragmentOffers = field(default_factory=FragmentOffers)  # `downloads.py` owns it
+    apart: Standing | None = None  # while it exchanges only whole models (`recovery/phases.py`)
+    installed: int = 0  # the last order that it is known to have installed
     held_pull: set[int] = field(default_factory=set)  # `holding.py` owns these two
     withheld: set[int] = field(default_factory=set)
     room_upto: int = 0  # `wait: overlap`: it may send unasked up to this round
@@ -183,8 +224,7 @@ class Member:
     finals: dict[int, Final] = field(default_factory=dict)
     handed_in_s: float = 0.0  # when it did its last step, or handed in one more fragment since
     has_waited: bool = False  # for room, half of `timeouts.flush` long
-    is_back_in_time: bool = False  # it has returned before all its fragments were stale
-    has_missed_recovery: bool = False  # it has returned after some were recovered without it
+    finish_reason: str | None = None  # until the run's end has been told of it
     told_to_finish: str = ""  # and why
     released: bool = False
     stats_s: float = 0.0
@@ -204,6 +244,11 @@ class Member:
     def live(self) -> bool:
         """Not gone and not lost."""
         return self.state in LIVE
+
+    @property
+    def must_reload(self) -> bool:
+        """Whether the guard has refused its weights, and it has not asked for others yet."""
+        return self.reload_served < self.reload_ordered
 
     def work(self, fragment: int) -> tuple[int, int]:
         """Return the steps and tokens that were unmerged at its join, plus all since."""
@@ -285,7 +330,6 @@ class RunClock:
     quorum: int
     value: int = 0
     furthest: int = 0  # the most steps that a learner has really done
-    outage: range = range(0)  # the last values that it has jumped over, in this start of the syncer
 
     def start_step(self, training: Iterable[Member]) -> int:
         """Where the schedule of a newcomer begins: at the clock, but not ahead of everybody, nor
@@ -296,9 +340,6 @@ class RunClock:
     def count_outage(self, member: Member, steps: int) -> None:
         """Count the steps that a learner has made while nobody could reach the syncer. The next
         merge of each fragment then spans that time, and takes all of their work."""
-        if steps:
-            begin = self.outage.start if self.outage.stop == self.value else self.value
-            self.outage = range(begin, self.value + steps)
         self.value += steps
         if member.clock_base is not None:
             member.clock_base += steps

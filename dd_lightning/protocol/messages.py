@@ -339,6 +339,12 @@ class ContributionHeader(OfRound, tag="Contribution"):
         return msgspec.structs.replace(self, final=True)
 
 
+class SnapshotPart(ContributionHeader, tag="SnapshotPart"):
+    """*Payload.* Answer to `Freeze`: one fragment of a snapshot, all of which is of one `step`."""
+
+    contents: Contents | None = None  # of `base`
+
+
 class Contributed(OfRound):
     """*Payload*, always empty, so that it follows its contribution on the same connection: I have
     sent it `times` times since my last join. If it is not there now, it was lost: `Pull.lost`."""
@@ -374,6 +380,17 @@ class Applied(OfGeneration):
     settled: RoundKey | None = None  # the round of the snapshot that `merged_upto` settled
     cut: OptionalName = ""  # the last consistent cut that the learner had recorded before
     reload: bool = False  # as a part of all of Θ, after which the inner optimizer was reset
+
+
+class Installed(OfGeneration):
+    """The learner has applied all `Staged` fragments of this order at the boundary after `step`."""
+
+    order: Count
+    step: Count
+    odometer: Count
+    versions: tuple[Version, ...]
+    contents: tuple[Contents | None, ...]
+    kept_tokens: Count  # which it has trained since its snapshot, and has put on top
 
 
 class Checkpointed(OfGeneration):
@@ -628,6 +645,26 @@ class Fragment(OfGeneration):
     keep: bool = False  # the learner keeps its unmerged work on top of it
     floor: int = 0  # weights of fewer merges are outdated or rounded, and are not mixed in
     contents: Contents | None = None
+
+
+class Staged(Fragment):
+    """*Payload.* A fragment that is applied only together with all others of the same `order`."""
+
+    order: Count = 0  # a higher one voids all lower ones of this epoch, also a `Freeze`
+
+
+class Freeze(OfGeneration):
+    """Copy all fragments at one boundary, upload them, and train on. A repeat copies nothing.
+
+    The snapshot's parts belong to the P rounds from `first_round` on.
+    """
+
+    epoch: Count
+    order: Count  # as in `Staged`
+    first_round: Count
+    merged_upto: tuple[RoundKey | None, ...]
+    bits: Literal[0, 1, 2, 4]  # as in `Pull`; 0 asks for values
+    missing: dict[int, Count]  # `Pull.lost` for each fragment that has not come
 
 
 class Pull(OfRound):
@@ -885,7 +922,7 @@ class BetweenSyncers(Message):
     body: bytes
 
 
-OF_A_FRAGMENT = Initial | ContributionHeader | Contributed
+OF_A_FRAGMENT = Initial | ContributionHeader | SnapshotPart | Contributed
 """What a learner sends to the syncer that stores the fragment. All else goes to the first one."""
 
 
@@ -896,10 +933,12 @@ TO_SYNCER = (
     | Initial
     | Progress
     | ContributionHeader
+    | SnapshotPart
     | Contributed
     | Nothing
     | Received
     | Applied
+    | Installed
     | Checkpointed
     | FirstBatches
     | Remark
@@ -930,6 +969,8 @@ TO_LEARNER = (
     | Rejoin
     | SendInitial
     | Fragment
+    | Staged
+    | Freeze
     | Pull
     | Verdict
     | Closed

@@ -134,10 +134,8 @@ class Room:
     def _may_come_whole(self, member: Member, number: int) -> bool:
         """A difference is surely enough only if it begins at the version that the round changes."""
         run, fragment = self.run, self.run.book.fragment_of(number)
-        return (
-            fragment in run.fragments.reanchor
-            or member.versions[fragment] != run.versions[fragment]
-            or any(round_.number != number for round_ in run.book.of(fragment))
+        return member.versions[fragment] != run.versions[fragment] or any(
+            round_.number != number for round_ in run.book.of(fragment)
         )
 
     def awaits(self, member: Member) -> bool:

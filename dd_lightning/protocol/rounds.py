@@ -23,12 +23,10 @@ from dd_lightning.protocol.bandwidth.head_start import (
     longest_answer_s,
     slow_ones,
 )
-from dd_lightning.protocol.bandwidth.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.defaults.merge_choice import MergeChoice
 from dd_lightning.protocol.delivery.downloads import Downloads
 from dd_lightning.protocol.delivery.kept_versions import KeptVersions
 from dd_lightning.protocol.delivery.offers import Offers
-from dd_lightning.protocol.layout import first_transfer_s
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.merges.lost_work import LostWork
 from dd_lightning.protocol.merges.round_rows import record_contribution
@@ -41,14 +39,7 @@ from dd_lightning.protocol.messages import (
     RoundKey,
     Verdict,
 )
-from dd_lightning.protocol.recovery.latecomers import brings_an_outage, diluting, without_latecomers
-from dd_lightning.protocol.recovery.lineage import OUTDATED, Next
-from dd_lightning.protocol.recovery.sources import (
-    choose_sources,
-    next_merge,
-    reweighed,
-    whom_to_ask,
-)
+from dd_lightning.protocol.recovery.lineage import OUTDATED
 from dd_lightning.protocol.room import Room
 from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
 from dd_lightning.protocol.safeguards.guard import FAULTS
@@ -56,7 +47,6 @@ from dd_lightning.protocol.safeguards.guard import FAULTS
 MANY_CANCELLED = 6  # rounds in a row, after which the operator is told; or one of each fragment
 PATIENCE = 3.0  # a round waits so many times as long as an answer usually takes
 MOST_DOUBLED = 3  # times, for a member that was not waited for long enough
-RECOVERY_GRACE = 0.2  # of the time since a re-anchor, which the next round waits for late ones
 MOST_ROWS = 60  # `contribution` rows of one learner and reason in a minute
 
 
@@ -83,8 +73,6 @@ class Rounds:
         # `Round.clock` of each fragment's last merge. A resumed run counts from its checkpoint,
         # since its learners train while the first round waits for the others.
         self.merged_at = dict.fromkeys(range(len(run.versions)), run.clock.value)
-        self.opened_at = dict(self.merged_at)  # the same of its last round, merged or not
-        self._recovered: set[int] = set()  # fragments whose last round was a re-anchor
         self._steps_s = (math.inf, 0.0)  # the fastest step and the head start, at the last opening
 
     # ------------------------------------------------------------------ whom a round asks
@@ -94,22 +82,15 @@ class Rounds:
         run, number = self.run, self.run.book.next_round
         run.book.next_round += 1
         fragment = run.book.fragment_of(number)
-        asked = whom_to_ask(run, asked, fragment)
-        if carriers := [member for member in asked if run.survivors.carries(member, fragment)]:
-            run.fragments.reanchor.add(fragment)
-            for member in carriers:
-                run.shortfalls.asked_for_weights(member)
-        elif run.versions[fragment][1]:
-            run.fragments.reanchor.discard(fragment)
         # the same head start whoever has a turn, so that the others' merges keep their distance
-        answers_s = now if fragment in run.fragments.reanchor else answers_at(run, asked, now)
+        answers_s = answers_at(run, asked, now)
         for member in asked:
             self.offers.review(member, fragment)
-        passed = run.clock.value - self.opened_at.get(fragment, run.clock.value)
-        self.opened_at[fragment] = run.clock.value
-        if run.links.adapts:
-            asked = without_latecomers(run, asked, fragment, passed)
         asked = participation.roster(run, asked, number, now)
+        for member in run.training:
+            if member.apart is not None and fragment in member.apart.to_hand_in:
+                member.apart.to_hand_in.remove(fragment)
+                member.apart.has_handed_in = not member.apart.to_hand_in
         round_ = self.begin(number, now, roster=[member.learner for member in asked], last=last)
         bits = {one.learner: participation.upload_bits(run, one, fragment) for one in asked}
         round_.bits = {learner: count for learner, count in bits.items() if count}
@@ -118,9 +99,6 @@ class Rounds:
             round_.others_by_s = answers_s + longest_answer_s(run, others)
         if run.links.adapts:
             round_.small = run.sizes.small
-        holders = {one.learner for one in asked if run.survivors.has_trained_on(one, fragment)}
-        if holders:
-            round_.latecomers = frozenset(round_.roster) - holders
         round_.grace_from_s = answers_s if answers_s > now else None
         for member in asked:
             if (at_s := asked_at(run, member, answers_s)) <= now:
@@ -169,22 +147,13 @@ class Rounds:
             fragment,
             now,
             max(run.config.quorum, min(2, len(learners)) if self.deferred else 1),
-            reanchor=fragment in run.fragments.reanchor,
             last=last,
-            degrade=run.config.algorithm.on_lost_quorum == "degrade"
-            or run.survivors.is_remaining(fragment),
+            degrade=run.config.algorithm.on_lost_quorum == "degrade",
             roster=tuple(roster),
             awaiting=set(awaiting),
             clock=run.clock.value,
         )
-        run.write_row(
-            "round_open",
-            epoch=run.epoch,
-            round=number,
-            fragment=fragment,
-            roster=learners,
-            quorum=min(round_.quorum, max(1, len(learners))),
-        )
+        self.record_open(round_, learners)
         return round_
 
     def ask(self, round_: Round, member: Member, now: float, since_s: float | None = None) -> None:
@@ -196,8 +165,6 @@ class Rounds:
 
     def lacks_base(self, member: Member, fragment: int) -> bool:
         """Whether it is to contribute what it holds, and no difference from that can be merged."""
-        if self.run.survivors.carries(member, fragment):
-            return True
         return holding.is_pulled_as_held(member, fragment) and not self.kept.keeps(
             fragment, member.versions[fragment]
         )
@@ -315,15 +282,13 @@ class Rounds:
         self.close_if_ready(round_, now)
 
     def _may_enter(self, held: Contribution) -> bool:
-        """Whether it is on the run's line. A learner's own work on weights that a re-anchor has
-        replaced is not, unless it has returned with that work, or was told to keep it."""
-        run, header, member = self.run, held.work, self.run.members[held.learner]
-        fragment = header.fragment
-        if header.bits and run.lineage.is_replaced(fragment, header.base):
-            is_kept = self.downloads.copies.keeps(member, fragment)
-            return is_kept or holding.is_as_joined(member, fragment)
-        is_admitted = run.lineage.admits(fragment, run.lineage.uploaded(held))
-        return is_admitted or run.survivors.brings(held)
+        """Whether it is on the run's line. A learner that is apart brings only its own work."""
+        run, header = self.run, held.work
+        if run.lineage.is_replaced(header.fragment, header.base):
+            return False
+        if run.members[held.learner].apart and not header.bits:
+            return False
+        return run.lineage.admits(header.fragment, run.lineage.uploaded(held))
 
     def _drop_outdated(self, held: Contribution) -> None:
         """Leave out weights that are not on the run's line (`lineage.py`).
@@ -433,7 +398,7 @@ class Rounds:
         contributors = [run.members[learner] for learner in round_.contributions]
         for member in contributors:
             member.lateness.add(0.0)
-        if not round_.reanchor and not round_.last:
+        if not round_.last:
             run.grace.quorum.add(now - round_.opened_s)
         steps = [member.steps.value for member in contributors]
         fastest = min((value for value in steps if value is not None), default=None)
@@ -442,48 +407,58 @@ class Rounds:
         bounds = [run.members[one].lateness.bound_within(cap_s) for one in round_.unanswered]
         if slow_ones(run, [run.members[one] for one in round_.unanswered if one in round_.bits]):
             bounds.append(run.links.step_s)  # a head start is exact only to a step
-        window = run.grace.window(fastest, step_s, bounds)
-        if round_.fragment in self._recovered:  # whoever misses it loses the steps of the recovery
-            passed = round_.clock - self.merged_at.get(round_.fragment, round_.clock)
-            window = max(window, RECOVERY_GRACE * passed * (step_s or 0.0))
-        round_.grace_s = 0.0 if round_.reanchor else window
+        round_.grace_s = run.grace.window(fastest, step_s, bounds)
 
     def _close(self, round_: Round, now: float) -> None:
         """It takes no more, and is merged: now, or after the checkpoint that waits for a pause."""
         run = self.run
         if run.is_held_back(round_):
             return
-        given = round_.ordered()
-        if not round_.last and run.recovery_wait.misses_source(round_.fragment, given, now):
-            self._cancel(round_, now)
-            return
+        for held in round_.ordered():
+            if not run.lineage.admits(round_.fragment, run.lineage.uploaded(held)):
+                self._take_out(round_, held)
         run.book.close(round_, now)
-        if round_.quorum_s is not None and not round_.last and not round_.reanchor:
+        if round_.quorum_s is not None and not round_.last:
             run.grace.spent.add(now - round_.quorum_s)
         self._remember(round_, dict(round_.unanswered), now)
         for learner in round_.unanswered:
             run.members[learner].lateness.miss()
             run.links.was_late(run.members[learner], 0.0, now)
             self.say_closed(run.members[learner], round_.fragment, round_.key)
-        made = self._continue_line(round_)
-        (self._recovered.add if round_.reanchor else self._recovered.discard)(round_.fragment)
         merge = Merge(
             round_.epoch,
             round_.number,
             round_.fragment,
-            (run.epoch, made.number),
-            round_.ordered() if made.source is None else reweighed(run, round_.ordered()),
-            round_.reanchor,
-            can_defer=len(run.in_state(TRAINING, PAUSED)) > 1 and not round_.reanchor,
+            (run.epoch, run.versions[round_.fragment][1] + 1),
+            round_.ordered(),
+            reanchor=False,
+            can_defer=len(run.in_state(TRAINING, PAUSED)) > 1,
             rule=self.choice.rule(),
-            downloads=self._plan_downloads(round_, made, now),
+            downloads=self._plan_downloads(round_, now),
             stretch=self._stretch(round_),
         )
+        self.hand_out([merge])
+
+    def hand_out(self, merges: Sequence[Merge]) -> None:
+        """Give these merges to the driver, with no checkpoint between them."""
         if self.paused:
-            self.paused_merges.append(merge)
+            self.paused_merges += merges
         else:
-            self.merges_out += 1
-            run.actions.append(merge)
+            self.merges_out += len(merges)
+            self.run.actions.extend(merges)
+
+    def cancel_all(self, now: float) -> None:
+        """Before a pass: end the open rounds, and drop the uploads that wait for later ones."""
+        book = self.run.book
+        for round_ in list(book.open.values()):
+            for held in round_.finals.values():
+                self._drop_outdated(held)
+            self._cancel(round_, now)
+        for waiting in (book.early, book.final_inbox):
+            for held in [held for given in waiting.values() for held in given.values()]:
+                self._drop_outdated(held)
+            waiting.clear()
+        self.cancelled = 0
 
     def _remember(self, round_: Round, missed: dict[str, SentPull], now: float) -> None:
         """Keep what is needed to time the uploads that come after the round is over.
@@ -503,47 +478,18 @@ class Rounds:
                     return
             del self.missed_pulls[key]
 
-    def _plan_downloads(self, round_: Round, made: Next, now: float) -> DownloadPlan:
-        run = self.run
-        skips_versions = made.number > run.versions[round_.fragment][1] + 1  # no change leads there
+    def _plan_downloads(self, round_: Round, now: float) -> DownloadPlan:
         returned = self.offers.keep_returned_work(round_)
-        plan = DownloadPlan() if skips_versions else self.downloads.plan(round_.number, now)
-        keeping = {*plan.keeping, *returned}
-        if round_.reanchor and run.links.adapts:  # whole uploads may take many steps
-            for learner, held in round_.contributions.items():
-                if run.members[learner].step > held.header.step + run.config.algorithm.sync_every:
-                    keeping.add(learner)
-        return replace(plan, floor=max(plan.floor, made.floor), keeping=tuple(sorted(keeping)))
+        plan = self.downloads.plan(round_.number, now)
+        floor = max(plan.floor, self.run.lineage.floor(round_.fragment))
+        return replace(plan, floor=floor, keeping=tuple(sorted({*plan.keeping, *returned})))
 
     def _stretch(self, round_: Round) -> float:
-        """Return `Merge.stretch`. If whole rounds of the fragment fell out, as during a re-anchor,
+        """Return `Merge.stretch`. If whole rounds of the fragment fell out, as during a pass,
         the work of all that time is one round's work."""
         run, clock, fragment = self.run, round_.clock, round_.fragment
         passed = (clock - self.merged_at.get(fragment, clock)) / run.config.algorithm.sync_every
         return passed if passed >= 2 * run.links.stretch else run.links.stretch
-
-    def _continue_line(self, round_: Round) -> Next:
-        """Leave in the round what its merge takes, and note whether that is a re-anchor.
-
-        The first merge of a run that has lost its checkpoints is one in any case.
-        """
-        for one in diluting(self.run, round_.ordered(), self._stretch(round_)):
-            self._take_out(round_, one)
-            if final := self.run.members[one.learner].finals.get(round_.fragment):
-                # Handed in alone, its steps would come on top of the same ones.
-                final.done = final.is_outdone = True
-        held = round_.ordered()
-        made = next_merge(self.run, round_.fragment, held)
-        if made.source is not None and self.run.survivors.plan is None:
-            self.run.recovery.begin(choose_sources(self.run, held))
-        round_.source = made.source
-        round_.reanchor = made.source is not None or (round_.reanchor and made.number == 1)
-        for one, is_taken in zip(held, made.takes, strict=True):
-            if not is_taken:
-                self._take_out(round_, one)
-        merged_at = self.merged_at.get(round_.fragment, 0)
-        round_.reanchor |= brings_an_outage(self.run, round_.ordered(), merged_at)
-        return made
 
     def _take_out(self, round_: Round, held: Contribution) -> None:
         given = round_.finals if round_.finals.get(held.learner) is held else round_.contributions
@@ -594,21 +540,11 @@ class Rounds:
     def _sends_at(self, asked: SentPull, member: Member, step: float) -> float:
         return asked.sent_s + (0.0 if asked.is_deferred else self.pull_timeout(member, step))
 
-    def patience_s(self, round_: Round, member: Member) -> float:
+    def patience_s(self, member: Member) -> float:
         """How long a round waits for a member. The answer comes after the step that it is in, and
-        travels; how long that takes is known once one has come, so the next wait is longer. To
-        a re-anchor it travels whole, as the first values did."""
-        timeouts = self.run.config.timeouts
-        is_bounded = round_.reanchor and round_.received
+        travels; how long that takes is known once one has come, so the next wait is longer."""
+        least_s = self.run.config.timeouts.round
         usual_s = (member.steps.value or 0.0) + (member.rho_s or 0.0)
-        least_s = timeouts.reanchor if is_bounded else timeouts.round
-        if round_.reanchor:
-            least_s = max(least_s, first_transfer_s(self.run.elements[round_.fragment]))
-            given = [self.run.members[learner] for learner in round_.contributions]
-            if self.run.links.adapts and given and any(self.run.survivors.equals(member, given)):
-                return max(least_s, PATIENCE * usual_s)  # its equal is in, so the wait stays short
-            if self.run.survivors.carries(member, round_.fragment):
-                usual_s += self.run.links.of(member).up.seconds(cost(WHOLE_BITS))
         return max(least_s, PATIENCE * usual_s) * 2.0 ** min(member.given_up, MOST_DOUBLED)
 
     def pull_timeout(self, member: Member, step: float) -> float:
@@ -617,7 +553,7 @@ class Rounds:
 
     def _waits_until(self, round_: Round, learner: str) -> float:
         asked = round_.unanswered[learner]
-        patience_s = self.patience_s(round_, self.run.members[learner])
+        patience_s = self.patience_s(self.run.members[learner])
         return min(asked.back_by_s, asked.first_s + patience_s)
 
     def is_overdue(self, now: float) -> bool:
@@ -652,6 +588,16 @@ class Rounds:
         return times
 
     # ------------------------------------------------------------------ rows of the tape
+
+    def record_open(self, round_: Round, learners: list[str]) -> None:
+        self.run.write_row(
+            "round_open",
+            epoch=round_.epoch,
+            round=round_.number,
+            fragment=round_.fragment,
+            roster=learners,
+            quorum=min(round_.quorum, max(1, len(learners))),
+        )
 
     def record_cancelled(self, round_: Round) -> None:
         self.cancelled += bool(self.run.training)  # else there was nobody to contribute

@@ -17,6 +17,10 @@ from dd_lightning.protocol.accounts import Account, PastLives, ledger_rows
 from dd_lightning.protocol.messages import Contents, RoundKey
 
 MOST_SAID = 256  # warnings, and notes, that the status shows; the tape has all
+MERGING = "merging"
+GATHERING = "gathering"
+COLLECTING = "collecting"
+RETURNING = "returning"
 
 
 @dataclass(slots=True)
@@ -35,7 +39,6 @@ class Fragments:
     made_by: list[RoundKey] = field(default_factory=list)  # the round that made that version
     contains: list[dict[str, int]] = field(default_factory=list)  # each learner's newest step in it
     kept_from: list[int] = field(default_factory=list)  # the oldest version that is kept
-    reanchor: set[int] = field(default_factory=set)  # those whose next merge is to be one
 
     def begin(self, count: int, epoch: int) -> None:
         """Begin with so many fragments, which this start has not merged yet."""
@@ -44,13 +47,9 @@ class Fragments:
         self.kept_from = [0] * count
 
     def state(self) -> dict[str, Any]:
-        return {
-            "contains": [dict(sorted(steps.items())) for steps in self.contains],
-            "reanchor": sorted(self.reanchor),
-        }
+        return {"contains": [dict(sorted(steps.items())) for steps in self.contains]}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """`reanchor` is not taken over, since the returning learners decide it anew."""
         self.contains = [dict(steps) for steps in state["contains"]]
 
 
@@ -178,6 +177,23 @@ class History:
             self.rolled_back_to = contents
         elif state["rolled_back_to"]:
             self.rolled_back_to = Contents(*state["rolled_back_to"])
+
+
+@dataclass(slots=True)
+class RecoveryState:
+    """What the rest of the core needs to know of a recovery (`recovery/phases.py`)."""
+
+    phase: str = MERGING
+    awaited: list[str] = field(default_factory=list)  # the learners for whom the gathering waits
+    may_wait: bool = True  # False once an operator wants the run saved with those who are back
+    moved_s: float = 0.0  # when a pass last made progress
+    step_before: int = 0  # of the run, when ordinary rounds ceased
+    furthest: int = 0  # the highest step at which it has been since
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether ordinary rounds wait."""
+        return self.phase != MERGING
 
 
 @dataclass(slots=True)

@@ -40,6 +40,7 @@ from dd_lightning.protocol.members import (
 )
 from dd_lightning.protocol.messages import (
     ApplyDone,
+    Contents,
     Contribution,
     Join,
     Message,
@@ -48,11 +49,8 @@ from dd_lightning.protocol.messages import (
 )
 from dd_lightning.protocol.model.meaning import Meaning
 from dd_lightning.protocol.pacing import Pacer
-from dd_lightning.protocol.recovery.course import Course
-from dd_lightning.protocol.recovery.lineage import Lineage, Weights
+from dd_lightning.protocol.recovery.lineage import Lineage
 from dd_lightning.protocol.recovery.shortfalls import Shortfalls
-from dd_lightning.protocol.recovery.survivors import Survivors
-from dd_lightning.protocol.recovery.waiting import RecoveryWait
 from dd_lightning.protocol.run_parts import (
     Arrivals,
     Exits,
@@ -60,6 +58,7 @@ from dd_lightning.protocol.run_parts import (
     Fragments,
     History,
     Notices,
+    RecoveryState,
     Tokens,
 )
 from dd_lightning.protocol.safeguards.health import Health
@@ -116,10 +115,10 @@ class Round:
     bits: dict[str, int] = field(default_factory=dict)  # each `Pull.bits` above 0
     clock: int = 0  # the run's, when it opened
     struck: dict[str, SentPull] = field(default_factory=dict)  # sent, but no longer waited for
-    source: Weights | None = None  # of a closed one, as in `lineage.Next`
+    first_of_pass: int = 0  # the number of its pass's first round
+    commits: Contents | None = None  # what its version contains, if it is of a pass
     others_by_s: float | None = None  # until then, uploads in `bits` make no quorum by themselves
     small: frozenset[str] = frozenset()  # learners that make no quorum while a larger one is asked
-    latecomers: frozenset[str] = frozenset()  # the same, while one with a recovery's steps is asked
 
     @property
     def key(self) -> RoundKey:
@@ -153,8 +152,8 @@ class Round:
         if self.awaiting:
             return False
         early = frozenset(() if self.others_by_s is None else self.bits)
-        waits = self.reanchor or self.grace_from_s is not None
-        groups = (early, self.small, early | self.small, self.latecomers)
+        waits = self.grace_from_s is not None
+        groups = (early, self.small, early | self.small)
         waits = waits or any(map(self._waits_beyond, groups))
         return self.complete or (not waits and len(self.contributions) >= self.quorum)
 
@@ -429,9 +428,8 @@ class RunState:
         # a restart
         self.history = History()
         self.lineage = Lineage(epoch, config.algorithm.sync_every, ())
-        self.sizes, self.survivors, self.shortfalls = Sizes(self), Survivors(self), Shortfalls(self)
-        self.recovery_wait = RecoveryWait(self)
-        self.recovery = Course(self)
+        self.sizes, self.shortfalls = Sizes(self), Shortfalls(self)
+        self.recovery = RecoveryState()
         # what operators see
         self.notices = Notices()
         self.attendance = Attendance(self)
@@ -489,8 +487,6 @@ class RunState:
         if version <= member.on_tape.get(fragment, NOTHING_HELD):
             return
         member.on_tape[fragment] = version
-        if version[0] == self.epoch and self.survivors.catch_ups.is_due(member, fragment):
-            more["keeps"] = True  # for a replay, since no merge has planned that
         self.write_row(
             "apply",
             learner=member.learner,

@@ -13,6 +13,7 @@ from dd_lightning.protocol.bandwidth import participation
 from dd_lightning.protocol.bandwidth.head_start import head_start_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import (
+    FINISHING,
     GONE,
     JOINING,
     PAUSED,
@@ -49,16 +50,21 @@ class Schedule:
         while self._next_is_due(now):
             self.opened_s = now
             participation.plan(self.run, now)
-            self.rounds.open(now, self._able)
+            self.rounds.open(now, self._able + self._handing_in)
             self._keep_places(now)
             self._set_clocks()
 
     @property
     def _able(self) -> list[Member]:
-        """The learners that train, without those who wait for a whole model after a rollback."""
-        return [
-            one for one in self.run.training if not one.reload or max(one.versions) != NOTHING_HELD
-        ]
+        """The learners that train, without those who are apart or wait for a whole model."""
+        following = (one for one in self.run.training if not one.apart)
+        return [one for one in following if not one.reload or max(one.versions) != NOTHING_HELD]
+
+    @property
+    def _handing_in(self) -> list[Member]:
+        """The learners that are apart, and whose own work the next round takes."""
+        fragment = self.run.book.fragment_of(self.run.book.next_round)
+        return [one for one in self.run.training if one.apart and fragment in one.apart.to_hand_in]
 
     def _set_clocks(self) -> None:
         """`wait: overlap`: once the schedule has moved on, learners would wait for each round long
@@ -72,7 +78,7 @@ class Schedule:
     def _keep_places(self, now: float) -> None:
         """Send the pulls that waited for room; under `wait: overlap`, give away what is free."""
         run = self.run
-        if not run.initialized or is_small(run):
+        if not run.initialized or is_small(run) or run.recovery.is_under_way:
             return
         if not needs_places_ahead(run):
             for round_ in run.book.open.values():
@@ -88,15 +94,18 @@ class Schedule:
                 elif member.learner in round_.unanswered.keys() - round_.promised.keys():
                     self.rounds.send_pull(round_, member)
 
-    def _next_is_due(self, now: float) -> bool:
-        run, book = self.run, self.run.book
-        if not run.initialized:
-            return False
-        if not run.started:
-            if not self._may_start(now):
-                return False
+    def start_if_due(self, now: float) -> bool:
+        """Return whether the wait for the first learners of this start is over."""
+        run = self.run
+        if run.initialized and not run.started and self._may_start(now):
             run.started = True
             run.write_row("start", epoch=run.epoch, training=[m.learner for m in run.training])
+        return run.started
+
+    def _next_is_due(self, now: float) -> bool:
+        run, book = self.run, self.run.book
+        if run.recovery.is_under_way or not self.start_if_due(now):
+            return False
         algorithm = run.config.algorithm
         book.skip_lag(run.clock.value, algorithm.overlap if algorithm.wait == "overlap" else 0)
         training, fragment = self._able, book.fragment_of(book.next_round)
@@ -109,7 +118,6 @@ class Schedule:
             and book.in_flight < self.most_in_flight
             and not (waits_for_quorum and len(training) < run.config.quorum)
             and self._has_room()
-            and not run.recovery_wait.holds_round(fragment, now)
         )
 
     @property
@@ -130,7 +138,7 @@ class Schedule:
         number, fragment = book.next_round, book.fragment_of(book.next_round)
         return needs_places_ahead(self.run) or all(
             self.room.has_place(member, number, self.rounds.lacks_base(member, fragment))
-            for member in self.run.training
+            for member in self._able
             if not self.run.links.part(member).bits
         )
 
@@ -141,16 +149,14 @@ class Schedule:
         for plugin in run.plugins:
             if (answer := plugin.may_start()) is not None:
                 return answer
-        training = run.training
+        training = run.training + [one for one in run.in_state(FINISHING) if one.apart]
         if training and self.first_training_s is None:
             self.first_training_s = now
-        if run.recovery_wait.awaited:
-            return False
         if run.history.restored_training is not None:
             back = {member.learner for member in run.live if member.state != JOINING}
             back |= {member.learner for member in run.in_state(GONE)} - self._had_finished
             back |= run.exits.revoked - self._were_revoked
-            steps = max((member.step - member.join.step for member in training), default=0)
+            steps = max((member.step - member.join.step for member in run.training), default=0)
             if run.history.was_stopped and steps >= run.config.algorithm.sync_every:
                 return True  # nobody holds newer weights, and a longer wait would make a long round
             return len(back) >= run.history.restored_training or now >= self._all_are_back_by(now)

@@ -20,7 +20,7 @@ from dd_lightning.protocol.config import LATE_SHARE
 from dd_lightning.protocol.members import LOST, TRAINING, Member, median_rho, median_step
 from dd_lightning.protocol.messages import Applied, ContributionHeader, RoundKey
 from dd_lightning.protocol.pacing import FEW_LEARNERS
-from dd_lightning.protocol.recovery.waiting import AWAITED
+from dd_lightning.protocol.recovery.gathering import AWAITED
 from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import Round, RunState
 from dd_lightning.protocol.schedule import Schedule
@@ -136,7 +136,7 @@ class Advice:
         if len(self._merged_at) > self.window:
             self._merged_at.popleft()
         # whole uploads say nothing of the usual pace
-        if self.began is None or run.fragments.reanchor:
+        if self.began is None or not run.lineage.has_grown:
             self.began = (run.clock.value, run.merges)
             self._began_s = now
         effective, every = self.effective_h, run.config.algorithm.sync_every
@@ -323,7 +323,7 @@ def run_status(
         "problems": _problems(run, is_ending),
         "data_sets": run.dealer.status(),
         "absent": run.attendance.status(),
-        "awaited": list(run.recovery_wait.awaited),
+        "awaited": list(run.recovery.awaited),
         "rollbacks": run.history.rollbacks,
         "ruined": run.loss_watch.ruined,
         "notes": list(run.notices.notes),

@@ -29,7 +29,6 @@ from dd_lightning.protocol.members import FINISHING, GONE, JOINING, LOST, PAUSED
 from dd_lightning.protocol.merges.intake import Intake
 from dd_lightning.protocol.merges.results import Results
 from dd_lightning.protocol.messages import (
-    STOPPED_EARLY,
     Applied,
     Checkpointed,
     ClockTaken,
@@ -42,6 +41,7 @@ from dd_lightning.protocol.messages import (
     Goodbye,
     Holding,
     Initial,
+    Installed,
     Join,
     Message,
     Nothing,
@@ -49,6 +49,7 @@ from dd_lightning.protocol.messages import (
     Progress,
     Received,
     Rejoin,
+    SnapshotPart,
     Stay,
     TensorInfo,
 )
@@ -56,8 +57,7 @@ from dd_lightning.protocol.model.fates import FateReport
 from dd_lightning.protocol.model.model_files import FilesCollector
 from dd_lightning.protocol.model.remarks import Remarks
 from dd_lightning.protocol.recovery.lineage import MOST_LAG
-from dd_lightning.protocol.recovery.realignment import Realignment
-from dd_lightning.protocol.recovery.replacement import Replacement
+from dd_lightning.protocol.recovery.phases import Recovery
 from dd_lightning.protocol.rounds import PATIENCE, Rounds
 from dd_lightning.protocol.run_state import RunState, Start, SyncerPlugin
 from dd_lightning.protocol.safeguards.health import ALL_KEPT_OUT, KEPT_OUT
@@ -105,13 +105,13 @@ class SyncerCore:
         self.intake = Intake(self.run, self.rounds)
         self.results = Results(self.run, self.rounds, self.intake)
         self.progress = RunProgress(self.run)
-        self.realignment = Realignment(self.progress)
         self.admission = Admission(self.run, self.rounds, self.progress)
         self.schedule = Schedule(self.run, self.rounds)
         self.checkpoints = Checkpoints(self.run, self.rounds)
         self.ending = RunEnding(
             self.run, self.rounds, self.schedule, self.checkpoints, self.progress
         )
+        self.recovery = Recovery(self.schedule, self.results, self.checkpoints, self.progress)
         self.stalls = Stalls(self.run)
         self.advice = Advice(self.run, self.schedule)
         self.restored_from = ""  # the cut that the run goes on from, for the tape
@@ -119,6 +119,8 @@ class SyncerCore:
             Initial: self._initial,
             Progress: self._progress,
             ContributionHeader: self._contribution,
+            SnapshotPart: self._snapshot_part,
+            Installed: self.recovery.installed,
             Contributed: self._contributed,
             Nothing: lambda member, message, _, now: self.ending.nothing(member, message),
             Received: self._received,
@@ -140,7 +142,6 @@ class SyncerCore:
             Remarks(),
             DataComparison(),
             LastDownloads(),
-            Replacement(self.run, self.checkpoints),
         )
         for plugin in (*plugins, *own):
             self.run.plugins.append(plugin)
@@ -184,6 +185,7 @@ class SyncerCore:
             if self.ending.decided is None:
                 member = self.admission.join(session, message, now, peer_address)
                 if member is not None:
+                    self.recovery.joined(member, now)
                     self.rounds.ask_again(member, now)
                     self.ending.planned.one_came()
                 if epoch := self.run.history.learners_epoch:
@@ -272,10 +274,10 @@ class SyncerCore:
 
     def merged(self, merge: Merge, result: MergeResult, now: float) -> None:
         """`merge` has been carried out."""
-        self.realignment.before_merge()
-        self.results.merged(merge, result, now)
+        self.recovery.merged(merge, result, now)
         self._keep_out(now)
-        self.advice.merged(now)
+        if not merge.is_trial:
+            self.advice.merged(now)
         self.settle(now)
 
     def request_checkpoint(self, now: float) -> None:
@@ -344,7 +346,7 @@ class SyncerCore:
             return max(now, pacer.next_s)
         times = self.rounds.deadlines() + self.schedule.deadlines(now) + self.ending.deadlines(now)
         times += self.admission.refused.deadlines() + self.checkpoints.deadlines()
-        times += self.run.recovery_wait.deadlines()
+        times += self.recovery.deadlines()
         if self.admission.initial_deadline is not None:
             times.append(self.admission.initial_deadline)
         for plugin in self.run.plugins:
@@ -386,13 +388,20 @@ class SyncerCore:
         self.ending.came(member, message, now)
         self.intake.contribute(member, Contribution(message, payload), now)
 
+    def _snapshot_part(self, member: Member, part: SnapshotPart, payload: Any, now: float) -> None:
+        self.fates.heard(part.payload.extra)
+        self.recovery.part_came(member, part, payload, now)
+
     def _contributed(self, member: Member, message: Contributed, _: Any, now: float) -> None:
+        if self.recovery.current and self.recovery.current.was_sent(member, message):
+            return
         if not self.ending.contributed(member, message, now):
             self.intake.contributed(member, message)
 
     def _received(self, member: Member, message: Received, _: Any, now: float) -> None:
         if self.rounds.downloads.received(member, message.fragment, message.version, now):
             self.results.delivered(message.fragment, message.version[1], now)
+            self.recovery.download_came(member, now)
 
     def _applied(self, member: Member, message: Applied, _: Any, now: float) -> None:
         self.rounds.downloads.applied(member, message.fragment, message.version)
@@ -427,10 +436,8 @@ class SyncerCore:
         self.rounds.send_deferred(member)
         self.ending.finish(member, now)
         self._move(member, FINISHING, now)
-        is_early = self.ending.is_short(member) or self.progress.has_run_ahead(member)
-        if message.reason != STOPPED_EARLY and not is_early:
-            self.run.exits.is_plan_done = True
-            self.progress.finished(member, now)
+        member.finish_reason = message.reason
+        self.ending.count_finished(now)
 
     def _progress(self, member: Member, message: Progress, _: Any, now: float) -> None:
         """A report, which is the heartbeat too. What the learner was told and has not done yet is
@@ -563,8 +570,11 @@ class SyncerCore:
         run = self.run
         self.progress.review(now)
         self.results.review_applies()
-        run.recovery_wait.review(now)
-        self.rounds.offers.review_recovery()
+        if self.ending.decided is None:
+            self.recovery.review(now)
+            self.ending.count_finished(now)
+        else:
+            self.recovery.abandon()
         run.clock.update(one for one in run.training if not self.progress.speed.is_ahead(one))
         if self.ending.decided is None:
             if not self.ending.last.is_due:

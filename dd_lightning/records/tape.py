@@ -77,6 +77,7 @@ FIELDS: dict[str, tuple[str, ...]] = {
         # data-parallel runs only: everybody goes back to the checkpoint of `step`
         "rewind": "step steps_lost cause",
         "guard": "learner step kept_out",  # it was found faulty, and reloads or is kept out
+        "install": "learner generation step versions",  # it took all fragments at once
         "reload": "learner generation step fragment version",  # a part of all of Θ, taken anew
         "rollback": "from_step to_step left",  # left: the newest checkpoint before it
         "setting": "key old new resumed_from",  # a resume from that step has changed it

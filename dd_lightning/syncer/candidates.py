@@ -83,6 +83,8 @@ def screen(
         names = list(candidates[0].moves) if buffer is None else [buffer]
         return size_of(held[name] for name in names if name in held)
 
+    if job.reanchor and not job.is_trial:  # its trial has judged all fragments
+        return {}
     measured = [candidate.measured(merges, sync_every) for candidate in candidates]
     found = {}
     if job.reanchor and not guard.knows(job.fragment):

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import logging
+import mmap
+import tempfile
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor
@@ -18,6 +22,7 @@ from dd_lightning.protocol.messages import (
     Extra,
     Fragment,
     Initial,
+    SnapshotPart,
     StateChunk,
     Version,
 )
@@ -33,6 +38,24 @@ from dd_lightning.transport.payload import (
 )
 from dd_lightning.transport.syncer_channel import SyncerChannel
 from dd_lightning.transport.versions import Published
+
+log = logging.getLogger(__name__)
+LEAST_ON_DISK = 1 << 20  # bytes; smaller parts of a snapshot stay in memory
+
+
+def on_disk(data: memoryview, folder: Path) -> memoryview:
+    """Return the same bytes, mapped from a nameless file that goes with their last user.
+
+    A pass holds a whole model of each source, which would not fit into the syncer's memory.
+    """
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            file.write(data)
+            file.flush()
+            return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
+    except OSError as error:
+        log.warning("a learner's snapshot stays in memory, since %s refuses it: %s", folder, error)
+        return data
 
 
 def most_payload_bytes(most_elements: int) -> int:
@@ -95,6 +118,7 @@ class StoredFragments:
     """The server thread's side of a syncer's fragments. The training thread's is the `Merger`.
 
     Args:
+        folder: where the parts of snapshots wait for their commit.
         part: which of how many syncers this is.
 
     Attributes:
@@ -103,11 +127,14 @@ class StoredFragments:
         heard: what the guards of the other syncers have learnt, until the `Merger` takes it.
     """
 
-    def __init__(self, channel: SyncerChannel, part: tuple[int, int] = (0, 1)) -> None:
+    def __init__(
+        self, channel: SyncerChannel, folder: Path, part: tuple[int, int] = (0, 1)
+    ) -> None:
         self.published: dict[int, Published] = {}
         self.keeps_versions = False
         self.heard: deque[Mapping[int, Any]] = deque()
         self.outgoing = SendQueue(channel)
+        self._folder = folder
         self._part = part
         self._codec: PayloadCodec | None = None  # once the layout is known
 
@@ -128,6 +155,8 @@ class StoredFragments:
             raise PayloadError("fragment", f"{header.fragment} is stored by another syncer")
         if self._codec is None:
             self._codec = PayloadCodec(layout.tensors, layout.fragments, algorithm.codec)
+        if isinstance(header, SnapshotPart) and data is not None and data.nbytes > LEAST_ON_DISK:
+            data = on_disk(data, self._folder)
         is_whole = isinstance(header, Initial)
         values = self._codec.open(header.fragment, header.payload, data, whole=is_whole)
         require_finite(values)

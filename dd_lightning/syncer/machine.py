@@ -91,7 +91,8 @@ def memory_under(load: Load, config: SyncerConfig, parameters: float, syncers: i
 def checkpoint_bytes(
     config: SyncerConfig, parameters: float, steps: int | None = None, every: float = 1.0
 ) -> float:
-    """Return the most that the checkpoints of so many parameters take on a disk.
+    """Return the most that the checkpoints of so many parameters take on a disk, together with
+    the snapshot of each learner that a recovery keeps there.
 
     Args:
         steps: of the run; None if it has no known end.
@@ -100,7 +101,7 @@ def checkpoint_bytes(
     files = config.checkpoint_keep + config.checkpoint_history + 2  # the first, and the next
     if steps is not None and steps / every <= MOST_PLAYED:
         files = min(files, int(SPARE_FILES * _most_files(config, steps, every)))
-    return files * CHECKPOINT_BYTES * parameters
+    return (files * CHECKPOINT_BYTES + (config.learners or 1) * WEIGHT_BYTES) * parameters
 
 
 def _most_files(config: SyncerConfig, steps: int, every: float) -> int:

@@ -211,7 +211,7 @@ class Merger:
         the default outer optimizer that second pass also makes its step and the new version.
 
         `optimizer.step()` is called exactly once, also where it has nothing to do, so that it
-        counts merges.
+        counts merges. A trial is no merge.
         """
         started = self._timer()
         self.update_guard()
@@ -225,6 +225,12 @@ class Merger:
         compared = self._compare(everyone, parameters)
         findings = screen(self.guard, job, everyone, values, self._sync_every, before.version[1])
         rejected |= {learner: one.reason for learner, one in findings.items()}
+        evidence = tuple((learner, one.evidence) for learner, one in findings.items())
+        if job.is_trial:
+            found = tuple(sorted(rejected.items()))
+            return Merged(
+                job, MergeResult("", None, 0.0, rejected=found, evidence=evidence), before
+            )
         candidates = [one for one in everyone if one.learner not in findings]
         weighty = [one for one in candidates if one.contribution.weight > 0]
         order = [index for index, one in enumerate(everyone) if one in weighty]
@@ -242,7 +248,9 @@ class Merger:
             staleness=tuple(staleness[candidate.learner] for candidate in weighty),
         )
         if weighty and job.reanchor:
-            self._reanchor(weighty, parameters, held, optimizer)
+            self._reanchor(weighty, parameters, held)
+            for parameter in () if job.keeps_momentum else parameters.values():
+                optimizer.state.pop(parameter, None)  # an absent buffer is one of zeros
         elif weighty:
             weighty, compared = fit_own_work(weighty, compared, job, self._algorithm)
             weighty = by_shares(weighty, self._algorithm)
@@ -282,7 +290,7 @@ class Merger:
             norms=tuple((one.learner, one.norm) for one in candidates),
             cosine=cosine,
             outer_step=outer_step,
-            evidence=tuple((learner, one.evidence) for learner, one in findings.items()),
+            evidence=evidence,
             logged=tuple(context.means().items()),
         )
         learnt = self.guard.state_of(job.fragment) if self._is_one_of_several else {}
@@ -395,14 +403,12 @@ class Merger:
         candidates: list[Candidate],
         parameters: Mapping[str, Tensor],
         held: Mapping[str, Tensor],
-        optimizer: Optimizer,
     ) -> None:
         weights = [one.contribution.weight for one in candidates]
         for name, parameter in parameters.items():
             values = [one.parameter(name, held) for one in candidates]
             with torch.no_grad():
                 parameter.copy_(weighted_average(values, weights))
-            optimizer.state.pop(parameter, None)  # an absent buffer is one of zeros
 
 
 def _merged_buffers(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from dd_lightning.protocol.run_parts import COLLECTING, RETURNING
 from dd_lightning.protocol.saving.checkpoints import Checkpoints
 
 TRIES = 2  # the second write to a full disk first deletes older checkpoints
@@ -58,11 +59,11 @@ class Saving:
     def _awaits_recovery(self, now: float) -> bool:
         """Let a recovery go ahead without absent learners, and return whether it is under way."""
         run = self._checkpoints.run
-        run.recovery_wait.may_wait = False
-        if run.merges > self._merges:
-            self._merges = run.merges
-            self._moved_s = now
-        self._recovers = any(map(run.survivors.holds_unrecovered_work, run.live))
+        run.recovery.may_wait = False
+        self._merges = run.merges
+        self._moved_s = max(self._moved_s, run.recovery.moved_s)
+        holds_more = any(member.apart and member.apart.is_richer for member in run.live)
+        self._recovers = holds_more or run.recovery.phase in (COLLECTING, RETURNING)
         if self._recovers and now >= self._moved_s + self._checkpoints.last_copy_s(self._least_s):
             self.error = (
                 "its learners hold training from an outage that is not merged yet. Stop it once "

@@ -118,7 +118,7 @@ class SyncerServer:
         runtime: SyncerRuntime,
         shards: Shards | None = None,
     ) -> None:
-        self.fragments = StoredFragments(channel) if shards is None else shards.fragments
+        self.fragments = StoredFragments(channel, folder) if shards is None else shards.fragments
         self.needs_new_start = (
             False  # a further syncer has gone, and the run goes on without a stop
         )

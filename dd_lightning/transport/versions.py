@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import msgspec
 import torch
@@ -23,7 +24,7 @@ from dd_lightning.algorithm.sums import Source, as_source, pieces
 from dd_lightning.protocol.actions import MAIN, ROUNDED, DownloadPlan, SendFragment
 from dd_lightning.protocol.delivery.kept_versions import KEPT_VERSIONS
 from dd_lightning.protocol.learner_core import NOTHING_HELD
-from dd_lightning.protocol.messages import Extra, Fragment, Payload, Version
+from dd_lightning.protocol.messages import Extra, Fragment, Payload, Staged, Version
 from dd_lightning.protocol.model.fates import Fate
 from dd_lightning.transport.copies import Copies
 from dd_lightning.transport.own_weights import without_bytes
@@ -107,7 +108,7 @@ class Published:
         made = replace(
             self, version=version, older=(), copies=Copies(), floor=plan.floor, threads=threads
         )
-        skips_versions = version[1] > self.version[1] + 1  # as a re-anchor may
+        skips_versions = version[1] > self.version[1] + 1  # as a commit may
         if skips_versions or not (keep or self.codec.makes_up):
             made.whole = encode_values(theta, steps, threads)
             return made
@@ -177,7 +178,8 @@ class Published:
             changes = self._changes(action.since) if self.codec.makes_up else None
         whole = self.copy(action.copy)
         sent = whole if changes is None else changes
-        message = Fragment(
+        make = partial(Staged, order=action.order) if action.order else Fragment
+        message = make(
             generation=action.generation,
             fragment=action.fragment,
             version=action.version,

@@ -8,8 +8,6 @@ their *worth* in steps. The toy's merge is a plain average, so that worth keeps 
 
 from __future__ import annotations
 
-import contextlib
-import functools
 import heapq
 import random
 import re
@@ -25,7 +23,6 @@ from dd_lightning.protocol.delivery.last_download import DownloadingLink, take_e
 from dd_lightning.protocol.layout import syncer_of
 from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.run_state import Start
-from dd_lightning.protocol.saving.saved_steps import flaws
 from dd_lightning.protocol.sites import forgetting
 from dd_lightning.syncer.history import CheckpointInfo, newest_at
 from tests.fleet_learner import BOUNDARY, Spec, Toy
@@ -34,19 +31,8 @@ from tests.support.fleet_links import DecodingLife, LinkFleet
 
 MOST_MACHINES = 64
 HOPS_S = (0.0005, 0.02, 0.1)  # between syncers in one rack, on one continent, and on two
-SAYS_LOSS = ("lacks the steps",)
+SAYS_LOSS = ("tokens more than the global weights", "tokens more than the model")
 SAYS_REPEAT = ("trained twice", "repeats that of slot")
-
-
-def blow(method):
-    """Let the judge see what this event of a `Churn` destroys."""
-
-    @functools.wraps(method)
-    def judged(churn, *arguments):
-        with churn.strict.watching():
-            return method(churn, *arguments)
-
-    return judged
 
 
 class Steps(Toy):
@@ -64,8 +50,7 @@ class Steps(Toy):
         super().write(fragment, tensors)
         after = self.theta[fragment].sum().item()
         self.stacked[fragment] = max(0.0, after - max(before, self.arrived.get(fragment, after)))
-        if life.training and not life.machine.is_reloading:
-            life.machine.fall = max(life.machine.fall, before - after)
+        if life.training and not (life.machine.is_reloading or life.is_installing):
             churn = life.machine.churn
             if not churn.adds_up:  # a merge divides each machine's steps by their number
                 churn.strict.overwrites(life.machine, fragment, before - after, len(churn.sites))
@@ -75,6 +60,7 @@ class Process(DecodingLife):
     """A machine's dealings with the syncers. The machine makes the steps."""
 
     link_type = DownloadingLink
+    is_installing = False
 
     def make_link(self, join, now):
         self.machine = self.fleet.churn.machines[self.name]
@@ -86,11 +72,6 @@ class Process(DecodingLife):
         super().make_link(structs.replace(join, skips=True), now)
 
     def deliver(self, message, payload, now):
-        is_stopped = isinstance(message, msg.Released) and self.fleet.resumes_after_s
-        with self.fleet.churn.strict.watching() if is_stopped else contextlib.nullcontext():
-            self.take(message, payload, now)
-
-    def take(self, message, payload, now):
         if take_exact(self.lacking, message):
             self.downloaded[message.fragment] = sum(payload[0].values())
             return
@@ -101,23 +82,27 @@ class Process(DecodingLife):
                 return
         super().deliver(message, payload, now)
         if isinstance(message, msg.Welcome):
-            self.rollbacks = message.rollbacks
-            if not (self.machine.first_epoch or message.resumes):
-                self.machine.first_epoch = message.epoch
+            self.rollbacks, self.welcomed_s = message.rollbacks, now
             if self.machine.slot is None:
                 self.machine.slot = message.data_slot
                 self.machine.batch = message.data_position
 
     def apply_and_answer(self, now):
-        fleet = self.fleet
-        is_of_the_dead = False
+        whole = self.core.whole
+        is_install = len(whole.staged) == len(self.toy.theta)
+        was_loaded = self.core.loaded
         for fragment, state in enumerate(self.core.fragments):
-            if state.arrived:
-                message, tensors = state.arrived
-                self.toy.arrived[fragment] = sum(tensors.values()).sum().item()
-                is_of_the_dead |= not fleet.syncer_up or message.version[0] < fleet.epoch
-        with fleet.churn.strict.regaining() if is_of_the_dead else contextlib.nullcontext():
-            super().apply_and_answer(now)
+            if arrived := whole.staged[fragment] if is_install else state.arrived:
+                self.toy.arrived[fragment] = sum(arrived[1].values()).sum().item()
+        self.is_installing = is_install
+        super().apply_and_answer(now)
+        if is_install or (self.core.loaded and not was_loaded):
+            came = self.core.came_last.values() if self.core.finishing else ()
+            model = [sum(tensors.values()) for tensors in came] or self.toy.theta
+            churn = self.fleet.churn
+            # A first download is as old as it has lasted, also in a run without failures.
+            age = 0 if is_install else (now - self.welcomed_s) * churn.step
+            churn.strict.whole(model, f"the model that {self.name} installs", age)
 
     def boundary(self, now, stepped):
         self.machine.boundary(now, stepped)
@@ -144,14 +129,12 @@ class Machine:
     """A learner with a new id. It serves its `life` in the order of `learner/session.py`."""
 
     life: Process
-    first_epoch = 0  # the syncer's start from which it first got its weights
 
     def __init__(self, churn, name, spec):
         self.churn, self.name, self.spec = churn, name, spec
         self.slot, self.batch, self.rollbacks = None, 0, None
         self.is_training = self.is_reloading = False
-        self.began_s, self.wakes_s, self.lost_steps = churn.now, 0.0, 0
-        self.fall = 0.0  # the most steps that an apply has taken from its weights
+        self.wakes_s, self.lost_steps = 0.0, 0
 
     @property
     def is_alive(self):
@@ -218,10 +201,10 @@ class Syncers(LinkFleet):
 
     def __init__(self, churn, count, hop_s, **config):
         shard = {"shard": f"0/{count}"} if count > 1 else {}
-        super().__init__([], algorithm={"preset": "auto"}, **shard, **config)
+        super().__init__([], **{"algorithm": {"preset": "auto"}} | shard | config)
         self.churn, self.count, self.hop_s = churn, count, hop_s
         self.disks_s = [0.0] * count  # what each takes for its part of a checkpoint
-        self.lacks = 0  # checkpoints that the next start does not find
+        self.committed = 0  # the fragments of a commit that are merged
         self.gains = {}  # of each fragment's last merge, in steps
 
     def difference(self, upload):
@@ -261,7 +244,7 @@ class Syncers(LinkFleet):
             super().carry_out()
 
     def one(self, action):
-        if isinstance(action, act.Merge):
+        if isinstance(action, act.Merge) and not action.is_trial:
             return self.job(
                 self.merge_s + 2 * self.hop_of(action.fragment), lambda: self.merge(action)
             )
@@ -273,7 +256,7 @@ class Syncers(LinkFleet):
                 self.done = self.resumes_after_s = None
 
     def kill_syncer(self, back_after, older=0):
-        self.lacks = older
+        self.committed = 0
         super().kill_syncer(back_after, older)
 
     def restart_syncer(self, older=0):
@@ -290,19 +273,20 @@ class Syncers(LinkFleet):
         self.churn.check_checkpoint(saved)
 
     def move(self, action, used):
-        if action.reanchor:
-            self.churn.strict.replaces(action.fragment)
-        living = {life.incarnation for life in self.lives if life.alive and not life.has_ended}
-        is_of_the_dead = any(held.incarnation not in living for held in used)
-        with self.churn.strict.regaining() if is_of_the_dead else contextlib.nullcontext():
-            super().move(action, used)
+        if action.reanchor and not self.committed:
+            self.before_commit = [weights.clone() for weights in self.theta]
+        super().move(action, used)
+        self.committed += action.reanchor
+        if self.committed == len(self.theta):
+            self.committed = 0
+            self.churn.strict.committed(self.before_commit, self.theta)
 
     def outer_step(self, action, average):
         """Weights that lack one merge may take back what that merge has brought."""
         before, after = self.theta[action.fragment].sum().item(), average.sum().item()
         last = self.gains.get(action.fragment, 0.0)
         most = max(last, self.config.algorithm.sync_every * action.stretch)
-        assert after >= before - most - 1, (
+        assert after >= before - most - 1 or action.reanchor, (
             f"fragment {action.fragment}: {before:.0f} to {after:.0f}"
         )
         self.gains[action.fragment] = 0.0 if action.reanchor else after - before
@@ -311,7 +295,7 @@ class Syncers(LinkFleet):
     def decoded(self, held):
         """As `syncer/own_work.py`, count the work of many rounds as that of one."""
         values, header = super().decoded(held), held.header
-        if not header.bits:
+        if not header.bits or isinstance(header, msg.SnapshotPart):
             return values
         most = self.config.algorithm.sync_every * self.merge_log[-1][1].stretch
         return self.theta[header.fragment].lerp(values, min(1.0, most / header.steps))
@@ -329,6 +313,7 @@ class Churn:
     budget = None
     more_steps = 0  # with which the finished run is resumed
     step = 1  # what a step of the run adds to a fragment
+    least_batch = 1  # and what one of the smallest site does
 
     def __init__(self, links, syncers=1, steps=400, seed=0, parameters=10**9, **config):
         self.random, self.steps, self.now = random.Random(seed), steps, 0.0
@@ -352,11 +337,39 @@ class Churn:
 
     def run(self, until=20_000):
         while self.heap and self.heap[0][0] <= until and not self.is_over:
-            time, _, _, what = heapq.heappop(self.heap)
-            self.syncer.now = self.now = max(self.now, time)
-            what(self.now)
-            self.syncer.carry_out()
+            self.event()
         return self
+
+    def event(self):
+        time, _, _, what = heapq.heappop(self.heap)
+        self.syncer.now = self.now = max(self.now, time)
+        what(self.now)
+        self.syncer.carry_out()
+
+    def until(self, has_come):
+        """Run to the first moment at which `has_come()` is true."""
+        while not has_come():
+            assert not self.is_over
+            self.event()
+        return self
+
+    def until_phase(self, phase):
+        syncer = self.syncer
+        return self.until(lambda: syncer.syncer_up and syncer.core.run.recovery.phase == phase)
+
+    def until_uploaded(self, parts):
+        """Run until the pass under way has so many parts of snapshots."""
+
+        def count():
+            current = self.syncer.syncer_up and self.syncer.core.recovery.current
+            return sum(len(source.parts) for source in current.sources.values()) if current else 0
+
+        return self.until(lambda: count() >= parts)
+
+    def commits(self):
+        """Return the sources of each commit."""
+        rows = [row for row in self.syncer.events("merge") if row["reanchor"]]
+        return [tuple(sorted(row["contributors"])) for row in rows if row["fragment"] == 0]
 
     @property
     def is_over(self):
@@ -373,7 +386,6 @@ class Churn:
         self.plan.append((round(at_s), name, *arguments))
         self.at(at_s, lambda _: getattr(self, name)(*arguments))
 
-    @blow
     def replace_machine(self, site, after_s):
         if (machine := self.sites[site]).is_alive:
             self.end_machine(machine)
@@ -383,13 +395,9 @@ class Churn:
         self.strict.slowest_s = max(self.strict.slowest_s, seconds)
         self.sites[site].spec.transfer = seconds
 
-    @blow
     def cut_link(self, site, seconds):
         """The site's link to any of the syncers is dead, so it leaves them all."""
-        life = self.sites[site].life
-        self.syncer.cut_life(life, seconds)
-        self.strict.cuts_off(life)
-        self.at(self.now + seconds, lambda _: self.strict.comes_back(life))
+        self.syncer.cut_life(self.sites[site].life, seconds)
 
     def pause(self, site, seconds):
         self.sites[site].wakes_s = self.now + seconds
@@ -410,10 +418,7 @@ class Churn:
                 back_s = self.now + after_s + sites_after_s
                 self.at(back_s, lambda _, s=site, m=machine: self.start(s, m.spec))
 
-    @blow
     def end_machine(self, machine):
-        if machine.is_alive:
-            self.strict.dies(machine.life)
         machine.life.kill(self.now)
 
     def resume(self):
@@ -442,7 +447,6 @@ class Churn:
             self.start(site, replace(machine.spec, steps=self.steps))
         return self
 
-    @blow
     def lose_folder(self, index, after_s, mirror_lacks=None):
         """The mirror lacks so many checkpoints; without one, the learners rebuild the run."""
         syncer = self.syncer
@@ -456,7 +460,6 @@ class Churn:
     def slow_down_disk(self, index, seconds):
         self.syncer.disks_s[index] = seconds
 
-    @blow
     def restart_syncer(self, index, after_s):
         if self.syncer.syncer_up:
             self.syncer.kill_syncer(after_s)
@@ -465,10 +468,8 @@ class Churn:
         """As `dd-lightning rollback`, to the newest checkpoint at least so many steps back."""
         syncer = self.syncer
         at_most = max(0, syncer.core.run.progress - steps)
-        history = [
-            CheckpointInfo(str(key), one["state"]["progress"], is_mixed=bool(flaws(one["state"])))
-            for key, one in enumerate(syncer.saves)
-        ]
+        saves = enumerate(syncer.saves)
+        history = [CheckpointInfo(str(key), one["state"]["progress"]) for key, one in saves]
         found = newest_at(history[::-1], at_most)
         if not self.is_running or not found:
             return
@@ -483,6 +484,10 @@ class Churn:
 
     @property
     def least_training(self):
+        return self.least_steps
+
+    @property
+    def least_steps(self):
         """Each apply discards the steps that were made while the fragment travelled.
 
         That is one step, unless links are thin. Over a third of a round would be kept. Rounds may
@@ -494,7 +499,7 @@ class Churn:
 
         least = discarded(min(machine.spec.transfer for machine in self.sites.values()))
         most = discarded(self.strict.slowest_s)
-        return self.steps - max(least, min(most, float(self.strict.jitter.max())))
+        return self.steps - max(least, min(most, float(self.strict.discarded.max())))
 
     def said(self, words):
         rows = self.syncer.events("warning") + self.syncer.events("note")
@@ -505,48 +510,13 @@ class Churn:
         found = (re.search(pattern, text) for text in self.said([""]))
         return [tuple(map(int, one.groups())) for one in found if one]
 
-    @property
-    def named_loss(self):
-        """The steps that warnings say the model lacks. They excuse that much, and no more."""
-        spans = self.named(r"lacks the steps from (?:about )?(\d+) to (\d+)")
-        return len({step for first, last in spans for step in range(first, last)})
-
-    @property
-    def excused_steps(self):
-        """Those, and the named steps of a survivor of which only some fragments were recovered."""
-        taken = defaultdict(set)
-        for row in self.syncer.events("merge"):
-            for name in row["contributors"] if row["reanchor"] else ():
-                taken[name, row["epoch"]].add(row["fragment"])
-        named = [
-            steps
-            for (name, _), fragments in taken.items()
-            if len(fragments) < len(self.syncer.theta)
-            for (steps,) in self.named(rf"(\d+) steps of learner {name} are (?:not in|missing)")
-        ]
-        return self.named_loss + max(named, default=0)
-
-    def check_one_step(self, worth):
-        most = 4 * self.sync_every + 0.2 * max(worth) + self.excused_steps
-        assert max(worth) - min(worth) <= most, f"fragments of different steps: {worth}"
-
     def check_checkpoint(self, saved):
-        """It holds the training of the step under which it is listed."""
-        worth, step = min(one.sum().item() for one in saved["theta"]), saved["state"]["progress"]
-        least = 0.6 * (step - self.excused_steps) - 4 * self.sync_every
-        assert worth >= least, f"the checkpoint of step {step} has a fragment of {worth:.0f} steps"
+        self.strict.saved(saved["theta"], saved["state"]["progress"])
 
     def check(self):
         """Check the model and the data of a run that has ended."""
         assert self.is_over and self.syncer.done.status == "finished", self.syncer.done
-        for name, machine in self.machines.items():  # a few rounds' work may be overwritten
-            named = self.named(rf"(\d+) steps of learner {name} are (?:not in the model|missing)")
-            own = max(map(sum, named), default=0)
-            assert machine.fall <= 5 * self.sync_every + own + self.named_loss, (name, machine.fall)
         self.strict.ended()
-        worth = self.syncer.worth
-        self.check_one_step(worth)
-        assert min(worth) > 0.6 * (self.steps - self.excused_steps), worth
         self.syncer.finish()
         run = self.syncer.core.run
         assert (

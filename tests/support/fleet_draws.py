@@ -29,9 +29,6 @@ def play(fleet, is_large=False):
         mock.patch.object(forgetting, "MOST_REPLACED", 1),
     ):
         fleet.run()
-        if not fleet.is_over or fleet.syncer.done.status == "failed":
-            print("resumed after", fleet.syncer.done)
-            fleet.resume().run(fleet.now + 20_000)
         fleet.check()
         if fleet.more_steps:
             fleet.extend(fleet.more_steps).run().check()

@@ -1,7 +1,6 @@
 """Fleets whose sites differ in batch and speed, under the judge of
 `tests/support/token_judge.py`."""
 
-import math
 import random
 from dataclasses import replace
 
@@ -19,7 +18,8 @@ class JudgedSteps(Steps):
         before, machine = self.theta[fragment].clone(), self.life.machine
         super().write(fragment, tensors)
         own_tokens = (before - self.theta[fragment]) @ machine.own.sign()
-        machine.churn.strict.overwrites(machine, fragment, float(own_tokens))
+        if not self.life.is_installing:
+            machine.churn.strict.overwrites(machine, fragment, float(own_tokens))
         if machine.rollbacks_at_start != machine.churn.rollbacks:
             return
         if self.life.gave_up_in not in (None, self.life.fleet.epoch) and not self.life.training:
@@ -72,13 +72,20 @@ class SavingProcess(Process):
 
 class JudgedSyncers(Syncers):
     life, full_until_s = SavingProcess, 0.0
-    decoded = LinkFleet.decoded
+
+    def decoded(self, held):
+        """Only long work is scaled to one round's, so that the toy counts tokens exactly."""
+        values, header = LinkFleet.decoded(self, held), held.header
+        is_long = header.bits and self.core.run.members[held.learner].apart
+        if not is_long or isinstance(header, msg.SnapshotPart):
+            return values
+        share = min(1.0, self.config.algorithm.sync_every / header.steps)
+        return self.theta[header.fragment].lerp(values, share)
 
     def outer_step(self, action, _):
         fragment, after = action.fragment, union(map(self.decoded, action.contributions))
         saved = [one["theta"][fragment] for one in self.saves if "replaced" in one["state"]]
         self.churn.judge.merged(self.theta[fragment], after, saved, self.warnings)
-        self.churn.strict.merged(float(self.theta[fragment].sum()), float(after.sum()))
         self.theta[fragment] = after
 
     def write(self, saved):
@@ -92,7 +99,6 @@ class Unequal(Churn):
 
     syncer_type = JudgedSyncers
     adds_up = True
-    taken_over_s = math.inf
 
     def __init__(self, sizes, syncers=1, steps=300, seed=0, parameters=10**7, **config):
         self.sizes = sizes
@@ -101,6 +107,7 @@ class Unequal(Churn):
         # those that bring a good part of the tokens, and of which any may set the run's pace
         self.large = [(tokens, step_s) for tokens, step_s in sizes if tokens / step_s > rate / 5]
         self.judge = Judge(6 * self.sync_every * rate * max(step_s for _, step_s in self.large))
+        self.least_batch = min(tokens for tokens, _ in sizes)
         self.budget = config.get("budget_tokens")
         self.most_step = rate * max(step_s for _, step_s in self.large)  # tokens in a run's step
         self.step = self.most_step
@@ -133,7 +140,6 @@ class Unequal(Churn):
     def take_over(self, after_s, *back_after_s):
         """Only the first checkpoint is in the mirror, and each site gets its new file by hand."""
         self.lose_folder(0, after_s, 1000)
-        self.taken_over_s = self.now
         for site, seconds in enumerate(back_after_s):
             self.cut_link(site, after_s + seconds)
 
@@ -141,30 +147,16 @@ class Unequal(Churn):
         return min(one[site].item() for one in self.syncer.theta)
 
     @property
-    def least_batch(self):
-        """One large site may have trained alone. So may a small one, if the syncer has lost all
-        checkpoints but the first, and no site has come back to say that there are larger ones."""
-        joins = [row for row in self.syncer.events("join") if row["t_s"] >= self.taken_over_s]
-        is_blind = joins and not any(row["continues"] for row in joins)
-        return min(tokens for tokens, _ in (self.sizes if is_blind else self.large))
-
-    @property
     def least_training(self):
-        return super().least_training * self.least_batch
-
-    def check_checkpoint(self, saved):
-        """The judge reads only the checkpoints that keep replaced work."""
-
-    check_one_step = check_checkpoint
+        """One large site may have trained alone."""
+        return self.least_steps * min(tokens for tokens, _ in self.large)
 
     def check(self):
         syncer = self.syncer
         syncer.finish()
         assert syncer.done.status == "finished"
         self.strict.ended()
-        least = 0.6 * self.steps * self.least_batch
-        for weights in syncer.theta:
-            self.judge.ended(weights, least, self.said([""]))
+        self.judge.ended(self.said([""]))
         mean = torch.stack(syncer.theta).mean(0)
         self.judge.counted(syncer.core.run.tokens_merged, mean)
         return self

@@ -67,6 +67,15 @@ def a_cut_is_completed(fault, _):
     assert played(fleet, fault).cuts.done and not fleet.cuts.failed
 
 
+@story("Freeze", "SnapshotPart", "Staged", "Installed")
+def a_pass_is_completed(fault, _):
+    fleet = Fleet([Spec(steps=200)] * 2, algorithm=SMALL, timeouts={"round": 8.0})
+    fleet.at(10, lambda _: fleet.kill_syncer(20.0))
+    merges = [row for row in played(fleet, fault).events("merge") if row["epoch"] == 2]
+    assert merges[0]["reanchor"] and not merges[-1]["reanchor"]
+    assert set(merges[-1]["contributors"]) == {"0", "1"} and len(merges) > 20
+
+
 @story("Clock", "ClockTaken")
 def a_slow_learner_ends_with_the_run(fault, _):
     specs = [Spec(steps=60), Spec(steps=60, step_s=3.0)]

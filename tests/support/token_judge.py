@@ -38,13 +38,11 @@ class Judge:
         """A machine has discarded weights with so many tokens before it got the new ones."""
         self.most_dropped = max(self.most_dropped, tokens - float(new.sum()))
 
-    def ended(self, weights, least, warnings):
-        """The model has the `least` tokens that the run's step stands for, or a warning says how
-        many are missing. So does one for any machine that has given up more than it got."""
-        found = re.findall(r"(?:about|up to) ([\d,]+) tokens", str(warnings))
+    def ended(self, warnings):
+        """A warning names the tokens of any machine that has given up more than it got."""
+        found = re.findall(r"about ([\d,]+) tokens", str(warnings))
         named = sum(int(one.replace(",", "")) for one in found)
         assert self.most_dropped <= named + self.usual, (self.most_dropped, warnings)
-        assert weights.sum() >= least - named - self.usual, (shown(weights), least, warnings)
 
     def counted(self, count, weights):
         """The run's count of tokens is that of its weights."""

@@ -63,7 +63,7 @@ def test_restore_ten_merges_back_is_an_average_not_a_momentum_step() -> None:
     heights = []
 
     def watch(f: Fleet) -> None:
-        if f.epoch == 2 and f.syncer_up and not f.core.run.fragments.reanchor:
+        if f.epoch == 2 and f.syncer_up and not f.core.run.lineage.is_as_restored:
             heights.append(max(abs(theta.item()) for theta in f.theta))
 
     played.hooks.append(watch)
@@ -477,14 +477,15 @@ def test_rounds_that_the_last_learner_leaves_behind_are_no_reason_to_warn() -> N
 
 
 @pytest.mark.parametrize("steps", [30, 200])
-def test_a_resumed_run_does_not_wait_for_a_learner_that_was_back_and_has_left(steps: int) -> None:
+def test_a_resumed_run_goes_on_as_soon_as_its_last_learner_is_back(steps: int) -> None:
     played = fleet([Spec(steps=20), Spec(steps=steps)], quorum=1, clock="own")
     checkpoint_at(played, 10.0)
     played.at(15.0, lambda _: played.kill_syncer(8.0))
     played.at(16.0, lambda _: played.cut("1", 17.0))
     finished(played)
-    left, back, start = (played.events(kind) for kind in ("leave", "join", "start"))
-    assert left[0]["t_s"] < back[-1]["t_s"] <= start[-1]["t_s"] < back[-1]["t_s"] + 5.0
+    back, start = (played.events(kind) for kind in ("join", "start"))
+    assert back[-1]["t_s"] <= start[-1]["t_s"] < back[-1]["t_s"] + 5.0
+    assert played.events("leave")[0]["t_s"] < back[-1]["t_s"] + 10.0
 
 
 def test_the_first_merge_after_a_restart_is_of_all_who_are_back() -> None:

@@ -87,15 +87,13 @@ def test_a_finished_learner_waits_for_one_that_validates_and_keeps_its_work_mean
     assert max(waiting) == 7
 
 
-def test_a_reanchor_waits_for_a_slow_upload_and_holds_one_fragment_of_each_learner():
-    fleet, held = LargeFleet(50, 50), []
-    fleet.slowness = {"0": 0.25, "1": 1.5}
-    fleet.at(TRAINS_S + 100, lambda _: fleet.kill_syncer(10.0))
-    fleet.hooks.append(lambda _: held.append(sum(r.reanchor for r in fleet.core.run.book.all())))
-    fleet.run(until=TRAINS_S + 450)
+def test_a_pass_waits_for_a_slow_upload():
+    fleet = LargeFleet(300, 300)
+    fleet.slowness = {"0": 1.0, "1": 1.5}
+    fleet.at(TRAINS_S + 400, lambda _: fleet.kill_syncer(10.0))
+    fleet.run(until=TRAINS_S + 550 + 1.5 * FRAGMENTS * WHOLE_S + 200)
     contributors = [row["contributors"] for row in fleet.events("merge") if row["reanchor"]]
-    assert len(contributors) > 3 and all(len(names) == 2 for names in contributors)
-    assert max(held) == 1
+    assert contributors == [["0", "1"]] * FRAGMENTS
 
 
 def test_waits_for_the_whole_state_grow_with_the_model_and_learners_are_told():

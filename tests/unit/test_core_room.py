@@ -290,13 +290,6 @@ def test_a_small_place_is_kept_only_where_a_difference_is_sure_to_do() -> None:
     assert allowed(core) == 3  # round 4 might begin before round 2
 
 
-def test_no_small_place_is_kept_for_a_re_anchor() -> None:
-    core = synchronous("0")
-    core.core.run.fragments.reanchor.add(0)
-    apply(core, "0", 0)
-    assert allowed(core) == 2
-
-
 def test_a_pull_does_not_take_the_place_of_an_earlier_round() -> None:
     core = synchronous("0", "1").opened(3)
     assert allowed(core) == 2 and [pull.round for pull in core.sent("0", msg.Pull)][-1] == 2

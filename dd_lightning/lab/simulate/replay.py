@@ -48,10 +48,12 @@ from dd_lightning.protocol.messages import (
     Fragment,
     Holding,
     Initial,
+    Installed,
     Lease,
     Message,
     Released,
     RoundKey,
+    Staged,
     StateOver,
     TensorInfo,
     Verdict,
@@ -99,7 +101,9 @@ class ReplayComm(Comm):
         # what is still to be delivered
         self._joins, self._applies = list(script.joins), list(script.applies)
         self._pulls = sorted([*script.contributions, *script.late], key=lambda taped: taped.step)
-        self._reloads = dict(script.reloads)
+        self._models = list(script.models)
+        self._orders = self._reloads = 0  # delivered so far
+        self._whole: set[tuple[int, Version]] = set()  # what it has just applied at once
         self._reloading: list[TapedApply] | None = None  # fragments still to deliver, once ordered
         self._awaits_state = script.waits_for_state
         self._epoch = script.joins[0].epoch  # of the last join that was answered
@@ -137,6 +141,8 @@ class ReplayComm(Comm):
             self._check_apply(arguments[0])
         elif name == "say" and isinstance(arguments[0], Holding | DataSummary):
             self._answer(arguments[0])
+        elif name == "say" and isinstance(arguments[0], Installed):
+            self._took_model()
         elif name == "report":
             self._life.come_to(arguments[0].step)
         elif name == "describe":
@@ -167,7 +173,10 @@ class ReplayComm(Comm):
         if self._syncer.config.algorithm.wait != "overlap" or self._idle > TURNS:
             return False  # what is still missing then is a difference, and is named later
         is_last = step == self._script.last_step
-        return (not is_last and step in (*self._apply_steps.values(), *self._reloads)) or any(
+        return (
+            not is_last
+            and step in (*self._apply_steps.values(), *(model.step for model in self._models))
+        ) or any(
             one.key in self._asked and one.step == step and not one.final
             for one in self._script.contributions
         )
@@ -202,14 +211,19 @@ class ReplayComm(Comm):
 
     def _check_apply(self, applied: Applied) -> None:
         """Compare the step with the tape's: it decides on the parameters of the next one."""
-        if applied.reload:
-            self._reloads.pop(applied.step, None)
-            self._reloading, self._idle = None, 0
+        if applied.reload and self._reloading is not None:
+            self._took_model()
+        if (applied.fragment, applied.version) in self._whole:
+            self._whole.remove((applied.fragment, applied.version))
             return
         step = self._apply_steps.pop((applied.fragment, applied.version), None)
         self._idle = 0
         if step != applied.step:
             raise self._misapplied(applied, f"instead of {step}")
+
+    def _took_model(self) -> None:
+        self._whole = {(apply.fragment, apply.version) for apply in self._models.pop(0).applies}
+        self._reloading, self._idle = None, 0
 
     def _misapplied(self, one: TapedApply | Applied, how: str) -> Differs:
         what = f"version {list(one.version)} was applied after step {one.step} {how}"
@@ -229,7 +243,8 @@ class ReplayComm(Comm):
         join = self._joins[0]
         if self._life.step < join.sent_after:
             return None
-        if any(version[0] < join.epoch for _, version in self._apply_steps):
+        earlier = [*self._apply_steps, *((0, model.applies[0].version) for model in self._models)]
+        if any(version[0] < join.epoch for _, version in earlier):
             return None
         asked = (one for one in self._script.contributions if one.key in self._asked)
         if any(
@@ -248,26 +263,32 @@ class ReplayComm(Comm):
         return self._deliver(welcome, structs.replace(config, algorithm=algorithm))
 
     def _reload(self) -> Delivery | None:
-        """The guard's order, then all of Θ; once the learner has done what came before."""
-        step = min(self._reloads, default=None)
-        if step is None or step > self._coming:
+        """All of Θ, reloaded or staged; once the learner has done what came before."""
+        if not self._models or self._models[0].step > self._coming:
             return None
+        model = self._models[0]
         if self._reloading is None:
-            versions = {one.fragment: one.version for one in self._reloads[step]}
+            versions = {one.fragment: one.version for one in model.applies}
             work = (one for one in self._script.contributions if one.key in self._asked)
-            if any(one.step <= step for one in work) or any(
+            if max(versions.values())[0] > self._epoch or not all(map(model.precedes, work)):
+                return None
+            if any(
                 version <= versions.get(fragment, version)
                 for fragment, version in self._apply_steps
             ):
                 return None
-            self._reloading = list(self._reloads[step])
-            done = len(self._script.reloads) - len(self._reloads)
-            return self._deliver(
-                Verdict(0, 0, 0, 0, "as in the event log", reload=True, reloads=done)
-            )
+            self._reloading = list(model.applies)
+            self._orders += 1
+            if model.is_reload:
+                self._reloads += 1
+                order = Verdict(0, 0, 0, 0, "as in the event log", True, self._reloads - 1)
+                return self._deliver(order)
         if self._reloading and (found := self._syncer.fragment(self._script, self._reloading[-1])):
             self._reloading.pop()
-            return self._deliver(*found)
+            message, tensors = found
+            if not model.is_reload:
+                message = Staged(**structs.asdict(message), order=self._orders)
+            return self._deliver(message, tensors)
         self._blocked |= bool(self._reloading)
         return None
 
@@ -316,9 +337,24 @@ class ReplayComm(Comm):
                 break
             if taped.key[0] > self._epoch or (taped.final and not self._finishing):
                 continue
+            if any(model.precedes(taped) and not model.is_reload for model in self._models):
+                continue
+            if taped.first_of_pass:
+                return self._freeze(taped)
             del self._pulls[index]
             return self._deliver(self._syncer.pull(taped))
         return None
+
+    def _freeze(self, taped: TapedContribution) -> Delivery | None:
+        """The order for a snapshot, once the learner has done what came before."""
+        first = (taped.key[0], taped.first_of_pass)
+        parts = [one for one in self._pulls if (one.key[0], one.first_of_pass) == first]
+        bases = {part.fragment: tuple(part.row["base_version"]) for part in parts}
+        if any(version <= bases.get(fragment, (0, 0)) for fragment, version in self._apply_steps):
+            return None
+        self._pulls = [one for one in self._pulls if one not in parts]
+        self._orders += 1
+        return self._deliver(self._syncer.freeze(parts, self._orders))
 
     def _clock(self) -> Delivery | None:
         if self._clocks and self._clocks[0][1] <= self._coming:

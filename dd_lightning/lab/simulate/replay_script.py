@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import Any
 
@@ -48,6 +48,23 @@ class TapedApply:
     keeps: bool = False  # its own work, although the merge has not planned that
 
 
+@dataclass(slots=True)
+class TapedModel:
+    """All fragments, taken over at one boundary: as an install, or as the guard's reload."""
+
+    step: int
+    applies: list[TapedApply] = field(default_factory=list)
+    is_reload: bool = False
+
+    def precedes(self, taped: TapedContribution) -> bool:
+        """Whether the contribution was made after this model was taken over."""
+        base = tuple(taped.row["base_version"])
+        is_on_it = any(a.fragment == taped.fragment and a.version <= base for a in self.applies)
+        return taped.step > self.step or (
+            taped.step == self.step and is_on_it and not self.is_reload
+        )
+
+
 @dataclass(frozen=True, slots=True)
 class TapedContribution:
     """A contribution to the round `key`, made at the boundary after `step`."""
@@ -60,6 +77,7 @@ class TapedContribution:
     fragment: int
     final: bool  # handed in when the learner had finished
     row: Event
+    first_of_pass: int = 0  # above 0, it is a part of a snapshot
 
 
 @dataclass(slots=True)
@@ -79,7 +97,7 @@ class LifeScript:
     told_to_finish_at: int | None = None  # step; None where it did all its steps
     clocks: dict[Clock, int] = field(default_factory=dict)  # from which step on it followed each
     hands: dict[str, Hand] = field(default_factory=dict)  # all that it was dealt, by the deck
-    reloads: dict[int, list[TapedApply]] = field(default_factory=dict)  # all of Θ, by step
+    models: list[TapedModel] = field(default_factory=list)  # in their order
     poisons: list[Event] = field(default_factory=list)  # faults of a chaos plan
     rounded: set[tuple[int, Version]] = field(default_factory=set)  # fragments that came in 8 bits
 
@@ -97,7 +115,7 @@ class MergeStep:
     key: RoundKey
     fragment: int
     version: Version
-    reanchor: bool  # the first of its fragment in a new epoch: an average, no outer step
+    reanchor: bool  # of a recovery: an average, no outer step
     contributions: tuple[TapedContribution, ...]  # in the order of summation
     missing: tuple[str, ...]  # contributors without a contribution on the tape
     row: Event
@@ -169,6 +187,7 @@ class Script:
             raise CannotReplay("the event log has no layout: no learner had joined")
         for life in self.lives.values():
             life.applies.sort(key=lambda apply: (apply.step, apply.version))
+            self._find_unheard_installs(life)
             self._mark_save(life)
 
     # The run and the syncer.
@@ -301,7 +320,33 @@ class Script:
         life, fragment, version = self._life(event), event["fragment"], tuple(event["version"])
         self._applied.add((life.incarnation, fragment, version))
         apply = TapedApply(event["generation"], event["step"], fragment, version)
-        life.reloads.setdefault(apply.step, []).append(apply)
+        if not life.models or life.models[-1].step != apply.step:
+            life.models.append(TapedModel(apply.step))
+        model = life.models[-1]
+        model.is_reload = True
+        if all(known.fragment != fragment for known in model.applies):
+            model.applies.append(apply)
+
+    def _on_install(self, event: Event) -> None:
+        life, step = self._life(event), event["step"]
+        versions = list(enumerate(map(tuple, event["versions"])))
+        self._applied.update((life.incarnation, *place) for place in versions)
+        applies = [TapedApply(event["generation"], step, *place) for place in versions]
+        life.models.append(TapedModel(step, applies))
+
+    def _find_unheard_installs(self, life: LifeScript) -> None:
+        """Of an install that its syncer has not heard of, a later join has told only the applies.
+        No learner that trains applies a commit in another way."""
+        commits = {
+            (step.fragment, step.version)
+            for step in self.course
+            if isinstance(step, MergeStep) and "first_of_pass" in step.row
+        }
+        steps = {apply.step for apply in life.applies if (apply.fragment, apply.version) in commits}
+        for step in steps - {life.joins[0].sent_after}:
+            life.models.append(TapedModel(step, [a for a in life.applies if a.step == step]))
+            life.applies = [apply for apply in life.applies if apply.step != step]
+        life.models.sort(key=lambda model: model.step)
 
     def _on_state(self, event: Event) -> None:
         if event["state"] == "finishing":
@@ -349,7 +394,8 @@ class Script:
     def _on_merge(self, event: Event) -> None:
         key, fragment = (event["epoch"], event["round"]), event["fragment"]
         # A learner may be there twice: with the last work of a life that ended, and with its next.
-        taken = self._accepted.pop(key, [])
+        first = event.get("first_of_pass", 0)
+        taken = [replace(one, first_of_pass=first) for one in self._accepted.pop(key, [])]
         missing = Counter(map(str, event["contributors"])) - Counter(one.learner for one in taken)
         for one in taken:
             self.lives[one.incarnation].contributions.append(one)

@@ -6,7 +6,7 @@ import copy
 import itertools
 import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from msgspec import convert, structs
@@ -31,6 +31,7 @@ from dd_lightning.protocol.layout import Layout, build_layout
 from dd_lightning.protocol.messages import (
     Contribution,
     Fragment,
+    Freeze,
     Pull,
     RoundKey,
     TensorInfo,
@@ -71,7 +72,7 @@ class ReplaySyncer:
         self._applies = Counter(
             (apply.fragment, apply.version)
             for life in script.lives.values()
-            for apply in itertools.chain(life.applies, *life.reloads.values())
+            for apply in itertools.chain(life.applies, *(model.applies for model in life.models))
         )
         # A checkpoint is a state between two merges; the last that fits is the one gone back to.
         # Of each its values, the optimizer's state, and `_merged`.
@@ -163,6 +164,19 @@ class ReplaySyncer:
             bits=taped.row.get("bits", 0),
         )
 
+    def freeze(self, parts: Sequence[TapedContribution], order: int) -> Freeze:
+        """The order that the parts of a snapshot answered."""
+        taped, fragments = parts[0], range(len(self.versions))
+        return Freeze(
+            generation=taped.generation,
+            epoch=taped.key[0],
+            order=order,
+            first_round=taped.first_of_pass,
+            merged_upto=tuple(self._merged.get((taped.incarnation, index)) for index in fragments),
+            bits=max(part.row["bits"] for part in parts),
+            missing=dict.fromkeys(fragments, 0),
+        )
+
     def round_of(self, fragment: int, version: Version) -> RoundKey:
         """The round that made a version."""
         return self.made_by.get((fragment, version), (version[0], 0))
@@ -206,6 +220,7 @@ class ReplaySyncer:
                 rule=rule,
                 downloads=plan,
                 stretch=step.row.get("stretch", 1.0),
+                keeps_momentum=step.row.get("keeps_momentum", False),
             )
             result = self._merger.merge(job, self._optimizer).result
         for one in taken:

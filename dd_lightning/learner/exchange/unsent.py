@@ -56,7 +56,6 @@ def save_unsent(file: Path, syncer: Attachment, welcome: Welcome, reason: str) -
         "start_step": syncer.start_step,
         "guard": (core.reloads, core.rate_factor),
         "buffers": sorted(syncer.values.buffers),
-        "merged": [state.last_merged for state in core.fragments],
         "values": [
             {**syncer.values.read(index), **core.unwritten(index)}
             for index in range(core.num_fragments)
@@ -132,8 +131,6 @@ def _attach(part: Mapping[str, Any], reason: str, runtime: SocketRuntime) -> Att
     assert delivery is not None and isinstance(delivery.message, Welcome)
     syncer.welcomed(delivery.message, delivery.payload)
     syncer.core.reloads, syncer.core.rate_factor = part["guard"]
-    for state, key in zip(syncer.core.fragments, part["merged"], strict=True):
-        state.last_merged = key
     syncer.core.finish()
     comm.start()
     return syncer

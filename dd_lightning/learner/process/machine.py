@@ -31,6 +31,7 @@ STATE_BYTES = 12  # the weight and AdamW's state, as a checkpoint has them
 TRAINING_BYTES = 18  # these, the gradient, and what the allocator keeps of temporary tensors
 HALF_BYTES = 2  # of weights in 16 bits, which the host keeps beside the global ones
 RESIDUAL_BYTES = 2  # the error feedback of the codec
+PASS_BYTES = 10  # in a recovery: the snapshot, its residual, and the model that is to be installed
 # Float32 fragments or pieces; tests/gpu holds runs to these.
 WORKING_FRAGMENTS = 3  # on the host, while one is encoded and another is decoded
 STAGED_FRAGMENTS = 3  # on the device: two that wait for their boundary, and one that leaves
@@ -156,9 +157,9 @@ def node_memory(
 ) -> int:
     """Return the bytes to ask a scheduler for on one of a learner's `nodes`, with `ranks` on each.
 
-    The first node has rank 0's `host_memory`. The training state passes through the host when it is
-    saved, loaded or given to a peer. Each rank has all of it unless the model is sharded, as it
-    must be if it does not fit on one GPU.
+    The first node has rank 0's `host_memory`, and that of a recovery's pass. The training state
+    passes through the host when it is saved, loaded or given to a peer. Each rank has all of it
+    unless the model is sharded, as it must be if it does not fit on one GPU.
 
     The `frozen` parameters come on top: a replica holds them in its model, and in the file that it
     loads. Rank 0 of a sharded learner has them whole while it fills the shards.
@@ -174,6 +175,7 @@ def node_memory(
     steady = 0.0
     if is_first:
         steady = host_memory(algorithm, parameters, device, gpu_memory, True, has_half_weights)
+        steady += PASS_BYTES * parameters
     frozen_copies = 2 * replicas + (1 if is_sharded and is_first else 0)
     return round(
         steady + parameters * per_weight + frozen_copies * frozen_bytes + ranks * RANK_BYTES[device]

@@ -18,7 +18,6 @@ from statistics import fmean, median_low
 from typing import Any, Protocol
 
 from dd_lightning.algorithm.grace import MovingAverage
-from dd_lightning.protocol import holding
 from dd_lightning.protocol.bandwidth.link_plan import (
     FULL,
     FULL_BITS,
@@ -47,8 +46,6 @@ FIRST_WINDOW_BYTES = 14_600  # so much TCP sends at once, without a slow start
 IDLE_S = 0.2  # Linux's least retransmission timeout: after a longer pause, TCP may start anew
 FADE = 0.99  # of a link's margin stays with each upload that does not need it
 ALIKE = 2.0  # links whose speeds differ by less than this factor wait for each other
-# Fragments take turns, so one may have missed a merge more than another, and be in its next one.
-MERGES_APART = 2
 RETRY_CYCLES = 16  # merges of each fragment, after which a doubtful measurement is made anew
 LEAST_CODED = 1 << 20  # elements; the time to encode fewer only tells how busy a machine is
 MOST_NOTES = 6  # about one learner's link; the tape and the status have every change
@@ -111,9 +108,6 @@ class Link:
     least_rtt_s: float = math.inf
     margin_s: float = 0.0  # by which recent uploads took longer than its speed explains
     codec_s: float = 0.0  # the part of a transfer in which the learner encodes or decodes
-    # By fragment, the number of the version that a recovery has made without this learner. The age
-    # of its own work counts from that version, until it applies a new one.
-    left_out_of: dict[int, int] = field(default_factory=dict)
 
     def latency_s(
         self, direction: Direction, rtt_s: float, full: Allowance = FULL, stretch: float = 1.0
@@ -401,21 +395,12 @@ class Links:
         link.rests_until_s = max(link.rests_until_s, now + min(by_s + link.up.turn_s, self.cycle_s))
 
     def is_stale(self, member: Member, fragment: int) -> bool:
-        """Whether the learner trains on so old a version that its work would do harm.
-
-        The work with which a learner returns is judged as a whole, so that all fragments get it.
-        """
+        """Whether the learner trains on so old a version that its work would do harm."""
         epoch, held = member.versions[fragment]
         run = self.run
-        most = run.config.algorithm.max_stale
-        if (recovered := self.of(member).left_out_of.get(fragment)) is not None:
-            return run.versions[fragment][1] - recovered > most + MERGES_APART
-        if holding.is_as_joined(member, fragment):
-            if member.has_missed_recovery:
-                return True
-            if member.is_back_in_time:
-                most += MERGES_APART
-        return epoch != run.epoch or run.versions[fragment][1] - held > most
+        return (
+            epoch != run.epoch or run.versions[fragment][1] - held > run.config.algorithm.max_stale
+        )
 
     # ------------------------------------------------------------------ checkpoints
 

@@ -53,15 +53,6 @@ def roster(run: RunState, members: Sequence[Member], number: int, now: float) ->
     for part in map(links.part, members):
         if part.bits:
             part.kept.add(fragment)
-    if (
-        fragment in run.fragments.reanchor
-    ):  # a recovery merge: uploads are whole, and the round waits
-        return [
-            member
-            for member in members
-            if not (links.part(member).takes_turns and links.holds_up(member, members))
-            or run.survivors.is_needed(member, fragment, members)
-        ]
     # Learners' turns are offset from each other, so that every round gets some of them.
     skipped = [
         member
@@ -98,27 +89,24 @@ def has_late_work(run: RunState, member: Member, fragment: int) -> bool:
 
 def upload_bits(run: RunState, member: Member, fragment: int) -> int:
     """Return `Pull.bits` for the learner's next upload of a fragment."""
-    is_whole = fragment in run.fragments.reanchor and not has_late_work(run, member, fragment)
-    if is_whole or holding.is_pulled_as_held(member, fragment):
-        return 0
     part = run.links.part(member)
+    if member.apart is not None:
+        return part.bits or run.links.full.bits
+    if holding.is_pulled_as_held(member, fragment):
+        return 0
     bits = part.bits or (run.links.full.bits if fragment in part.kept else 0)
-    if bits and run.survivors.has_trained_on(member, fragment):
-        bits = run.links.full.bits  # fewer would round away many rounds of work
-    is_left_out = fragment in run.links.of(member).left_out_of
-    return bits if member.versions[fragment][0] == run.epoch or is_left_out else 0
+    return bits if member.versions[fragment][0] == run.epoch else 0
 
 
 def _skips(run: RunState, member: Member, fragment: int, number: int, now: float) -> bool:
     """Whether a learner sits this round out: its work is stale, or its link is thin."""
     link = run.links.of(member)
-    is_stale = run.links.is_stale(member, fragment)
+    # The work of a learner that is apart was judged as a whole, so that all fragments get it.
+    is_stale = not member.apart and run.links.is_stale(member, fragment)
     if not link.part.takes_turns:
         return is_stale and bool(upload_bits(run, member, fragment))
     if is_stale:
         return True
-    if run.survivors.has_trained_on(member, fragment):
-        return False
     applied = member.versions[fragment]
     newest = run.versions[fragment]
     if any(applied < version < newest for version in member.outbox.versions(fragment)):

@@ -21,7 +21,7 @@ class _SinceMerge:
     merged: int  # tokens, summed over fragments
     step: int
     seen_s: float  # when it was last found connected
-    trained_s: float = 0.0  # pauses, outages and the wait for survivors' weights do not count
+    trained_s: float = 0.0  # pauses, outages and recoveries do not count
     uploads: int = 0
 
 
@@ -45,7 +45,6 @@ class Stalls:
         self._due_s = now + CHECK_EVERY_S
         run = self.run
         lease_s = self.run.config.timeouts.lease
-        recovers = any(map(run.survivors.carries_any, run.live))
         for learner, member in run.members.items():
             key = f"stalled {learner}"
             merged = sum(member.account.merged)
@@ -57,6 +56,8 @@ class Stalls:
                 is_merged = since is not None and since.incarnation == incarnation
                 run.end_problem(key, f"learner {learner} is merged again" if is_merged else "")
             elif member.state in (TRAINING, PAUSED):
+                is_served = member.apart and now >= member.apart.rests_until_s
+                recovers = run.recovery.is_under_way or is_served
                 if member.state == TRAINING and now - since.seen_s <= lease_s and not recovers:
                     since.trained_s += now - since.seen_s
                 since.seen_s = now

@@ -138,14 +138,18 @@ class Corrections:
         """
         run = self.run
         if run.config.budget_tokens is not None:
-            return member.is_returning
-        return run.survivors.may_bring_steps_back(member)
+            if member.apart is None:
+                return member.is_returning
+            return member.apart.is_richer or run.recovery.is_under_way
+        return bool(member.apart and member.apart.is_richer and not run.recovery.is_under_way)
 
     def _holds_budget(self, member: Member) -> bool:
         """Return whether the learner's own weights would meet the budget, once they are merged."""
         run = self.run
         held = [run.lineage.held_by(member, index).tokens for index in range(len(run.versions))]
-        return min(held) >= (run.config.budget_tokens or 0)
+        return (member.apart.worth if member.apart else min(held)) >= (
+            run.config.budget_tokens or 0
+        )
 
     def _is_in_overtime(self, member: Member) -> bool:
         """Return whether the learner is at its last position, and trains on for the budget.

@@ -5,10 +5,9 @@ Without it the last learner to finish would be merged alone, and the final model
 
 from __future__ import annotations
 
-from dd_lightning.protocol import holding
 from dd_lightning.protocol.clock.progress import RunProgress
 from dd_lightning.protocol.layout import first_transfer_s
-from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Final, Member
+from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Member
 from dd_lightning.protocol.room import is_small
 from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import Round, RunState, SyncerPlugin
@@ -79,13 +78,8 @@ class LastMerge(SyncerPlugin):
         has_every_turn = link.up.allowance.share == link.down.allowance.share == 1
         if 2 * len(thin) > len(members) and has_every_turn:
             return False  # most of the last work is worth a wait of less than H steps
-        if any(run.survivors.has_trained_on(member, fragment) for fragment in member.finals):
+        if not run.lineage.has_grown:  # it may hold the steps of a whole pass
             return False
-        for fragment in holding.withheld_from(member):
-            # A peer that has been left out itself cannot stand in for this learner.
-            peers = [peer for peer in members if not peer.finals.get(fragment, Final()).done]
-            if run.survivors.is_needed(member, fragment, peers):
-                return False
         # a link that has brought nothing yet is not known to be faster
         return links.holds_up(member, [peer for peer in members if any(peer.account.merged)])
 
@@ -132,7 +126,7 @@ class LastMerge(SyncerPlugin):
     def after_event(self, now: float) -> None:
         """Note the time. If training goes on after all, reset the roster for a later last merge."""
         self._now = now
-        if not self.is_due:
+        if not self.is_due or self.run.recovery.is_under_way:
             self._roster = None
 
     def deadlines(self) -> list[float]:

@@ -22,6 +22,7 @@ from dd_lightning.protocol.clock.speed import RunSpeed, typical_step_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
 from dd_lightning.protocol.messages import Progress
+from dd_lightning.protocol.recovery import worth
 from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import RunState
 
@@ -140,34 +141,48 @@ class RunProgress:
     def _catch_up(self, member: Member, is_alone: bool) -> int:
         """Take a learner's first position, and return where its own steps would take the run.
 
-        The run jumps to a learner that has trained through an outage, if its weights can be used.
+        The run jumps to a learner that has trained through an outage, if its weights are used.
         Else the run stays at the step of its weights, and the learner's schedule goes back.
         """
         run = self.run
         position = member.pace.position
-        is_ahead = run.survivors.carries_any(member)
-        is_usable = any(
-            run.survivors.fits(member, fragment) for fragment in range(len(member.versions))
-        )
-        is_outdated = member.join.continues and not (is_ahead or is_usable)
-        if is_outdated and self.speed.follows(member):
+        if not member.join.continues:
+            return position
+        if self.speed.counts_steps(member):
+            if member.apart or run.recovery.is_under_way:
+                return min(position, run.progress)
+            held = worth.step_of(run, member, worth.measure(run, member))
+            if position > held + worth.round_steps(run):
+                position = max(run.progress, held)
+        elif member.apart and not member.apart.is_richer and self.speed.follows(member):
             return min(position, run.progress)
-        if member.join.continues and run.survivors.steps_to_repeat:  # it has missed that set-back
-            position = min(position, max(run.progress, *run.survivors.standings.steps_held(member)))
-        if member.join.continues and self.speed.is_small(member):
-            position = min(position, max(run.progress, self.speed.step_by_tokens(member)))
-        if member.join.continues and is_alone and not is_outdated:
-            run.clock.count_outage(member, max(0, position - run.progress))
-        if member.join.continues and (is_ahead or is_alone):
-            self.jump(position, None if is_outdated else member)
+        if is_alone or run.recovery.is_under_way:
+            if not run.recovery.is_under_way:
+                run.clock.count_outage(member, max(0, position - run.progress))
+            if position > run.progress and self.speed.counts_steps(member):
+                self.speed.count_missed(position - run.progress)
+            run.progress = max(run.progress, position)
         return position
 
-    def jump(self, reached: int, holder: Member | None) -> None:
-        """Move the run on to this step. `holder` has those steps, if a learner has."""
-        self.run.shortfalls.jumped(reached, holder)
-        if holder is not None and reached > self.run.progress and self.speed.counts_steps(holder):
-            self.speed.count_missed(reached - self.run.progress)
-        self.run.progress = max(self.run.progress, reached)
+    def follow(self, step: int) -> None:
+        """During a recovery, put the run at the step of the weights that it will go on with."""
+        run = self.run
+        state = run.recovery
+        if self.end is not None or not all(map(self.speed.counts_steps, run.live)):
+            return
+        run.progress = step
+        if state.is_under_way:
+            state.furthest = max(state.furthest, step)
+            return
+        run.shortfalls.went_back(step, state.furthest)
+        if step > state.step_before:
+            self.speed.count_missed(step - state.step_before)
+
+    def count_on_from_here(self, *members: Member) -> None:
+        """Keep these learners' former positions from taking the run there again."""
+        for member in members:
+            if member.pace.lead is not None and self.speed.counts_steps(member):
+                member.pace.lead = self.run.progress
 
     def review(self, now: float) -> None:
         """Advance the run by the steps that were reported, and correct those who reported them."""
@@ -183,14 +198,16 @@ class RunProgress:
     def _voters(self, now: float) -> list[Member]:
         """Return the learners whose steps move the run.
 
-        A paused one counts for `timeouts.round`.
+        A paused one counts for `timeouts.round`. The steps of one that is apart are in no merge.
         """
         since_s = now - self.run.config.timeouts.round
+        is_merging = not self.run.recovery.is_under_way
         found = [
             member
             for member in self.run.members.values()
             if member.state == TRAINING or (member.state == PAUSED and member.stepped_s > since_s)
             if member.pace.lead is not None and member.pace.step_s
+            if not (is_merging and member.apart and self.speed.counts_steps(member))
         ]
         return [member for member in found if self.speed.follows(member)] or found
 
@@ -204,9 +221,11 @@ class RunProgress:
         paces = {voter.learner: voter.pace for voter in voters}
         self._measure_speed(voters, sizes, now)
         if run.config.budget_tokens is not None and self.speed.follows(voters[0]):
-            awaits_tokens = any(member.is_returning for member in voters)
+            awaits_tokens = run.recovery.is_under_way or any(voter.is_returning for voter in voters)
             run.progress = max(self.speed.target(voters[0]), run.progress if awaits_tokens else 0)
             return
+        if run.recovery.is_under_way and all(map(self.speed.counts_steps, run.live)):
+            return  # the run is at the step of its weights
         reached = int(reached_by_most(sizes, lambda size: paces[size.learner].lead or 0))
         if not self.speed.follows(voters[0]):  # a straggler's last steps do not lengthen the run
             reached = min(reached, max(member.pace.position for member in run.members.values()))
@@ -297,20 +316,24 @@ class RunProgress:
             self._name_missing_steps(member, "had made its last step already", remedy)
 
     def has_run_ahead(self, member: Member) -> bool:
-        """Return whether a small learner has used up its schedule alone, long before the run."""
+        """Return whether a learner has used up its schedule alone, long before the run. Its
+        batches are small, or the model lacks its steps."""
         run = self.run
         position = member.pace.position
         is_far = position > run.progress + 2 * (self.speed.slack + self.speed.slowness(member))
-        has_run_ahead = is_far and self.speed.is_small(member)
+        has_run_ahead = is_far and (self.speed.is_small(member) or self._has_returned(member))
         if has_run_ahead:
             self._name_steps_undone_at_end(member)
             run.warn_once(
                 f"ran ahead {member.learner}",
-                f"learner {member.learner} has reached step {position} of its schedule alone, with "
-                f"small batches. The run is only at step {run.progress}, and needs its other "
-                "learners to finish. Start this one again if it is to help",
+                f"learner {member.learner} has reached step {position} of its schedule alone. The "
+                f"model is only at step {run.progress}, and the run needs its other learners to "
+                "finish. Start this one again if it is to help",
             )
         return has_run_ahead
+
+    def _has_returned(self, member: Member) -> bool:
+        return member.join.continues and self.speed.counts_steps(member)
 
     def finished(self, member: Member, now: float) -> None:
         """Record that a learner's loop has ended, and end the run if it has come about as far."""

@@ -157,13 +157,6 @@ class Sizes:
             return tokens / steps
         return known.batch if known else self.batch
 
-    def slowness_of(self, learner: str) -> float | None:
-        """Return how many steps the quickest learner makes in one of this one; None if unknown."""
-        steps_per_s = {
-            name: size.tokens_per_s / size.batch for name, size in self._expected.items()
-        }
-        return max(steps_per_s.values()) / steps_per_s[learner] if learner in steps_per_s else None
-
     def run_steps_in_one_of(self, member: Member) -> float:
         """Return how many steps the whole run makes in one of this learner; 1 if unknown."""
         size = self._expected.get(member.learner)

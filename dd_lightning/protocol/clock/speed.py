@@ -82,17 +82,6 @@ class RunSpeed:
         sizes = self.run.sizes
         return self.counts_steps(member) and sizes.worth(sizes.batch_of(member)) < 1
 
-    def step_by_tokens(self, member: Member) -> int:
-        """Return the step of the run that a small learner's weights are worth."""
-        batch = self.run.sizes.batch
-        stated = enumerate(member.join.contents[: len(member.versions)])
-        steps = (
-            contents.step + int(member.account.pending(fragment) / batch)
-            for fragment, contents in stated
-            if contents
-        )
-        return max(steps, default=0)
-
     def slowness(self, member: Member) -> float:
         """Return how many steps the run makes in one of the learner's."""
         if len(member.steps.recent) < FIRST_STEPS or not (member.pace.step_s and self.run.step_s):

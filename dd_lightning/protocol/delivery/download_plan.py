@@ -150,8 +150,5 @@ class DownloadPlanner:
         return changes > 1 and not self.downlinks.is_quick(member, min(changes, cost(WHOLE_BITS)))
 
     def _keeps_work(self, member: Member, fragment: int) -> bool:
-        # By the time that this version is sent, it may have added its work to the one before.
-        if self.run.survivors.catch_ups.is_due(member, fragment):
-            return True
         is_kept = fragment in self.links.part(member).kept
         return is_kept and not self.links.is_stale(member, fragment)

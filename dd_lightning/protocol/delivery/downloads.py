@@ -24,6 +24,7 @@ from dd_lightning.protocol.run_state import RunState
 
 KEPT_CHANGES = 7  # for a learner that catches up: of 4 bits each, they are smaller than the whole
 ROUNDED_BITS = 8
+AGED_MERGES = 2
 
 
 class Downloads:
@@ -36,13 +37,16 @@ class Downloads:
         self.downlinks = Downlinks(run, self.copies)
         self._planner = DownloadPlanner(run, self.copies, self.downlinks)
 
-    def plan(self, number: int, now: float) -> DownloadPlan:
-        """Return what the merge of the round with this number prepares for the learners."""
+    def plan(self, number: int, now: float, reaches_all: bool = False) -> DownloadPlan:
+        """Return what the merge of the round with this number prepares for the learners.
+
+        If it `reaches_all`, as a commit does, no thin link skips it or gets a coarse copy.
+        """
         if not self.links.adapts:
             return DownloadPlan()
         fragment = self.run.book.fragment_of(number)
         self.copies.fragments[fragment].coming = {}
-        off_main = self._planner.off_main(fragment, now)
+        off_main = [] if reaches_all else self._planner.off_main(fragment, now)
         for member in off_main:
             # This precedes the plan, to which a waiting download would make the link look busy.
             self._skip(member, fragment)
@@ -71,6 +75,10 @@ class Downloads:
         """Queue the newest version, however thin the learner's link is."""
         member.outbox.offer(fragment)
 
+    def withdraw(self, member: Member, fragment: int) -> None:
+        """Take the fragment out of the learner's queue."""
+        member.outbox.withdraw(fragment)
+
     def offer(self, member: Member, fragment: int) -> None:
         """Queue the newest version for the learner, unless its downlink skips that one."""
         can_follow = self.copies.can_follow(member, fragment)
@@ -82,10 +90,32 @@ class Downloads:
         while (fragment := member.outbox.next(most_in_flight)) is not None:
             if self.downlinks.is_clogged(member, now):
                 break
-            if holding.is_withheld(member, fragment) or member.released:
+            waits_for_order = member.apart is not None and not member.apart.order
+            if holding.is_withheld(member, fragment) or member.released or waits_for_order:
                 member.outbox.withdraw(fragment)
-            else:
+            elif not self._gives_way(member, fragment):
                 self.send(member, fragment, now)
+
+    def _gives_way(self, member: Member, fragment: int) -> bool:
+        """Return whether the last fragment of an install goes to the end of the queue.
+
+        Over a thin link, the first ones have aged by then. They are renewed once before it.
+        """
+        unsent = member.apart.unsent if member.apart else set()
+        is_last = unsent == {fragment}
+        unsent.discard(fragment)
+        if not is_last:
+            return False
+        aged = [
+            other
+            for other, (_, newest) in enumerate(self.run.versions)
+            if other != fragment
+            if newest - max(member.outbox.versions(other), default=(0, newest))[1] >= AGED_MERGES
+        ]
+        self.withdraw(member, fragment)
+        for queued in [*aged, fragment]:
+            self.require(member, queued)
+        return bool(aged)
 
     def send(self, member: Member, fragment: int, now: float, is_held: bool = False) -> None:
         """Send the newest version. A downlink that has become thin meanwhile waits for its turn,
@@ -123,6 +153,7 @@ class Downloads:
                 self.copies.keeps(member, fragment),
                 is_held,
                 run.lineage.contents(fragment),
+                member.apart.order if member.apart else 0,
             )
         )
 

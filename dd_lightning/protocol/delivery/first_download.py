@@ -61,7 +61,7 @@ class FirstDownload(SyncerPlugin):
             if self._digests.get(fragment) == digest
             and not self.run.versions[fragment][1]
             and fragment in member.outbox.waiting
-            and not holding.is_withheld(member, fragment)
+            and not (holding.is_withheld(member, fragment) or member.apart)
         ]
 
     @property

@@ -101,8 +101,7 @@ class HeldCopies:
 
     def keeps(self, member: Member, fragment: int) -> bool:
         """Whether the learner keeps its unmerged work when it applies the newest version."""
-        is_planned = member.learner in self.fragments[fragment].plan.keeping
-        return is_planned or self.run.survivors.catch_ups.is_due(member, fragment)
+        return member.learner in self.fragments[fragment].plan.keeping
 
     def merged(self, fragment: int, plan: DownloadPlan, contributors: Sequence[Member]) -> None:
         """Record the plan by which the fragment's newest version was made."""

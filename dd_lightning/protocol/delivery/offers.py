@@ -13,7 +13,7 @@ from dd_lightning.protocol.bandwidth.participation import has_late_work
 from dd_lightning.protocol.delivery.downloads import Downloads
 from dd_lightning.protocol.holding import Event
 from dd_lightning.protocol.learner_core import NOTHING_HELD
-from dd_lightning.protocol.members import PAUSED, TRAINING, Member
+from dd_lightning.protocol.members import PAUSED, TRAINING, Member, Standing
 from dd_lightning.protocol.messages import Version
 from dd_lightning.protocol.recovery.lineage import NEAR
 from dd_lightning.protocol.run_state import Round, RunState
@@ -33,7 +33,6 @@ class Offers:
     def holds_nothing(self, member: Member) -> None:
         """Send every fragment to a learner that joins without any, if the run has weights."""
         self.holds(member, [NOTHING_HELD] * len(self.run.versions))
-        self.run.survivors.gives_up_weights(member)
         if self.run.initialized:
             for fragment in range(len(self.run.versions)):
                 self.downloads.require(member, fragment)
@@ -41,37 +40,20 @@ class Offers:
     def applied(self, member: Member, fragment: int, version: Version) -> None:
         """Record that the learner has applied a newer version than it was known to hold."""
         member.versions[fragment] = version
-        self.run.links.of(member).left_out_of.pop(fragment, None)
         self.exchanged(member, fragment)
-        if self.run.survivors.has_caught_up(member, fragment):
-            holding.change(member, fragment, Event.MISSED)
 
     def returned(self, member: Member) -> None:
-        """Take the versions with which a learner has joined again."""
-        run = self.run
-        for fragment, (held, newest) in enumerate(zip(member.versions, run.versions, strict=True)):
-            if held < newest:
+        """Take the versions of a learner that has joined again, and follows."""
+        for fragment, newest in enumerate(self.run.versions):
+            if member.versions[fragment] < newest:
                 holding.change(member, fragment, Event.MISSED)
-            elif held > newest or fragment in run.fragments.reanchor:
-                holding.change(member, fragment, Event.RETURNED)
-        for fragment in range(len(run.versions)):
-            if run.survivors.has_caught_up(member, fragment):
-                holding.change(member, fragment, Event.MISSED)
-        member.is_back_in_time = not all(
-            run.links.is_stale(member, fragment) for fragment in range(len(run.versions))
-        )
-        run.recovery.returned(member)
-        self._release_all_late(member)
+                self._release_late(member, fragment)
 
-    def review_recovery(self) -> None:
-        """Go on with the learners whose part has changed, as a recovery has begun or ended."""
-        for member in self.run.recovery.review():
-            self._release_all_late(member)
-
-    def _release_all_late(self, member: Member) -> None:
-        member.has_missed_recovery = self.run.recovery.has_missed_recovery(member)
-        for fragment in holding.withheld_from(member) if self.run.initialized else ():
-            self._release_late(member, fragment)
+    def set_apart(self, member: Member) -> None:
+        """Send the learner nothing more until it is ordered to install a whole model."""
+        for fragment in range(len(self.run.versions)):
+            holding.change(member, fragment, Event.RELEASED)
+            self.downloads.withdraw(member, fragment)
 
     def review(self, member: Member, fragment: int) -> None:
         """Stop waiting for weights that no merge should take.
@@ -81,35 +63,31 @@ class Offers:
         """
         run = self.run
         self._release_late(member, fragment)
-        if run.survivors.carries(member, fragment) or fragment in run.fragments.reanchor:
-            return
-        if run.survivors.stands_by(member):
-            return
         is_thin = run.links.part(member).takes_turns
         if is_thin or self.downloads.copies.holds_rounded(member, fragment):
             if holding.is_withheld(member, fragment) and run.links.is_stale(member, fragment):
                 self.downloads.offer(member, fragment)
             holding.change(member, fragment, Event.RELEASED)
 
+    def _fits(self, member: Member, fragment: int, merges_first: int = 0) -> bool:
+        """Whether the learner's weights may enter an outer step, after so many merges."""
+        lineage = self.run.lineage
+        return lineage.admits(fragment, lineage.held_by(member, fragment), merges_first)
+
     def _release_late(self, member: Member, fragment: int) -> None:
-        """Do not ask for weights that are off the run's line (`lineage.py`).
+        """Do not ask for weights that lack more than one merge (`lineage.py`).
 
         The learner uploads only its own work where the codec allows that. Else it first gets the
         newest version.
         """
         run = self.run
-        if not holding.is_withheld(member, fragment) or run.survivors.carries(member, fragment):
-            return
-        if run.survivors.stands_by(member):
+        if not holding.is_withheld(member, fragment):
             return
         # A finished learner's weights have to fit after the merges that are under way, too.
-        coming_merges = len(run.book.of(fragment)) if member.finals else 0
-        if run.survivors.fits(member, fragment, coming_merges):
+        if self._fits(member, fragment, len(run.book.of(fragment)) if member.finals else 0):
             return
         holding.change(member, fragment, Event.RELEASED)
-        is_replaced = run.lineage.is_replaced(fragment, member.versions[fragment])
-        is_void = is_replaced and not holding.is_as_joined(member, fragment)
-        is_of_use = run.links.adapts and not (is_void or run.links.is_stale(member, fragment))
+        is_of_use = run.links.adapts and not run.links.is_stale(member, fragment)
         if is_of_use and member.account.pending(fragment):
             run.links.part(member).kept.add(fragment)
         else:
@@ -126,23 +104,21 @@ class Offers:
         for member in run.live if run.links.adapts else ():
             was_asked = member.learner in round_.roster
             is_in = round_.holds(member.learner, member.generation)
-            if not was_asked or is_in or not self._holds_an_outage(member, fragment):
-                continue
-            if not (run.survivors.is_reserve(member) or run.survivors.carries(member, fragment)):
+            if was_asked and not is_in and self._holds_an_outage(member, fragment):
                 run.links.part(member).kept.add(fragment)
                 keeping.append(member.learner)
         return keeping
 
     def _holds_an_outage(self, member: Member, fragment: int) -> bool:
-        """Whether the learner has come back with rounds of work that may be added to a version."""
+        """Whether the learner has rounds of work, from an outage or a pass, that may be added to a
+        version."""
         run = self.run
-        # The checkpoint's version is not stale, although an earlier start has made it.
-        is_recent = not run.links.is_stale(member, fragment) or run.survivors.fits(member, fragment)
+        rounds = member.unmerged_steps(fragment) / run.config.algorithm.sync_every
+        is_back = holding.is_as_joined(member, fragment) and rounds >= NEAR
         return (
-            holding.is_as_joined(member, fragment)
-            and member.unmerged_steps(fragment) >= NEAR * run.config.algorithm.sync_every
-            and is_recent
-            and not member.finals
+            (is_back or (run.lineage.is_commit(fragment, member.versions[fragment]) and rounds > 1))
+            and not run.links.is_stale(member, fragment)
+            and not (member.finals or member.apart)
         )
 
     def merged(self, round_: Round) -> None:
@@ -151,25 +127,22 @@ class Offers:
         fragment = round_.fragment
         never_waits = run.config.algorithm.wait == "never"
         for member in run.live:
+            if member.apart is not None:
+                if member.apart.order:  # what it installs is to be as new as its link allows
+                    self.downloads.offer(member, fragment)
+                continue
             is_in = round_.holds(member.learner, member.generation)
             # Of a round that was opened before the learner re-attached, the roster names an
             # earlier generation, and it closed before this one could contribute.
             asked = member.learner in round_.roster
             asked = asked and (round_.number >= member.first_round or not never_waits)
             was_passed_over = never_waits and not (asked or is_in)
-            if run.survivors.is_reserve(member) and not is_in:
-                holding.change(member, fragment, Event.MISSED)
-                continue
             if was_passed_over and self._has_just_returned(member, round_):
                 holding.change(member, fragment, Event.MISSED)
-            if not is_in and holding.is_withheld(member, fragment):
-                run.recovery.weigh(member)
-            if not is_in and run.survivors.carries(member, fragment):
-                continue
             self.review(member, fragment)
             keeps_its_work = self.downloads.copies.keeps(member, fragment)
             would_lose_work = self._was_left_out(member, round_) and not keeps_its_work
-            if would_lose_work and run.survivors.fits(member, fragment):
+            if would_lose_work and self._fits(member, fragment):
                 holding.change(member, fragment, Event.MISSED)
                 continue
             if holding.is_withheld(member, fragment):
@@ -187,11 +160,9 @@ class Offers:
         fragment = round_.fragment
         epoch, newest = self.run.versions[fragment]
         held = member.versions[fragment]
-        skips_versions = round_.source is not None
         return (
             holding.is_as_joined(member, fragment)
-            and held[0] == epoch
-            and (held[1] == newest - 1 or skips_versions)
+            and held == (epoch, newest - 1)
             and member.account.pending(fragment) > 0
             and not (member.finals or fragment in member.outbox.needed)
             and not self.downloads.copies.keeps(member, fragment)
@@ -199,14 +170,9 @@ class Offers:
 
     def _overwrites_late_work(self, member: Member, fragment: int) -> bool:
         """Whether the newest version was planned without the work that the learner has brought
-        back, as when it joins during the merge. It then waits for the next version.
-
-        So does one that a recovery has left out. On top of the sources' steps, its own steps of the
-        same time would put this fragment far ahead of its others.
-        """
+        back, as when it joins during the merge. It then waits for the next version."""
         is_late = has_late_work(self.run, member, fragment) and not member.finals
-        is_left_out = fragment in self.run.links.of(member).left_out_of
-        return is_late and (is_left_out or not self.downloads.copies.keeps(member, fragment))
+        return is_late and not self.downloads.copies.keeps(member, fragment)
 
     @staticmethod
     def _was_left_out(member: Member, round_: Round) -> bool:
@@ -237,9 +203,11 @@ class Offers:
 
     def serve_reload(self, member: Member) -> None:
         """Send all fragments once the learner waits for them, so that none overtakes the order."""
-        if member.reload_served < member.reload_ordered:
+        if member.must_reload:
             member.reload_served = member.reload_ordered
-            self.run.survivors.gives_up_weights(member)
+            if member.apart is not None:
+                member.apart = Standing(member.account)
+                return
             for fragment in range(len(self.run.versions)):
                 holding.change(member, fragment, Event.RELEASED)
                 self.downloads.require(member, fragment)

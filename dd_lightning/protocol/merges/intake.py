@@ -47,7 +47,7 @@ class Intake:
             learner=member.learner,
             incarnation=member.join.incarnation,
             arrived_s=now,
-            contents=run.lineage.stated_by(member.join, header.fragment, header.base),
+            contents=member.join.contents_of(header.fragment, header.base),
             weight=contribution_weight(
                 header.tokens, header.steps, algorithm.sync_every, algorithm.weights, member.learner
             ),

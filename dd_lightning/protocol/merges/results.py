@@ -12,6 +12,7 @@ from dd_lightning.protocol.merges.round_rows import record_contribution, record_
 from dd_lightning.protocol.messages import (
     Applied,
     Contribution,
+    Installed,
 )
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RunState
@@ -61,18 +62,12 @@ class Results:
             self.rounds.deferred.discard(fragment)
             run.merges += 1
             self.rounds.merged_at[fragment] = round_.clock
-            # The version is as old as its freshest contribution: learners have trained on since.
-            age = min(run.members[held.learner].step - held.work.step for held in used)
-            before = run.lineage.contents(fragment)
-            source = round_.source
-            run.recovery.merged(fragment, used, source is not None)
-            step = max(before.step, run.progress - max(0, age))
-            links = run.links
-            run.lineage.merged(merge, used, step, links.stretch, links.adapts, run.sizes.small)
-            run.shortfalls.merged(fragment, before.tokens, source, merge.reanchor)
+            if round_.commits is None:
+                self._extend_line(merge, used)
+            else:
+                run.lineage.committed(merge, round_.commits)
             run.versions[fragment] = merge.version
             run.fragments.made_by[fragment] = key
-            run.fragments.reanchor.discard(fragment)
             self.rounds.downloads.copies.merged(
                 fragment, merge.downloads, [run.members[c.learner] for c in used]
             )
@@ -88,8 +83,18 @@ class Results:
             self.rounds.cancelled = 0  # contributions did come in time
             self.rounds.record_cancelled(round_)
         self.rounds.offers.merged(round_)
-        run.shortfalls.settle(fragment)
         self.rounds.lost_work.book()
+
+    def _extend_line(self, merge: Merge, used: Sequence[Contribution]) -> None:
+        run = self.run
+        # The version is as old as its freshest contribution: learners have trained on since.
+        age = min(run.members[held.learner].step - held.work.step for held in used)
+        reached = run.recovery.step_before if run.recovery.is_under_way else run.progress
+        step = max(run.lineage.contents(merge.fragment).step, reached - max(0, age))
+        apart = {held.learner for held in used if run.members[held.learner].apart}
+        run.lineage.merged(
+            merge, used, step, run.links.stretch, run.links.adapts, run.sizes.small, apart
+        )
 
     def _count_lone_merges(self, used: Sequence[Contribution]) -> None:
         """A merge of one contribution moves the global weights to that learner's. Many of them at
@@ -150,6 +155,24 @@ class Results:
             member, message.fragment, message.odometer, message.tokens, message.cut
         )
         self._applied.add(message.fragment)
+
+    def installed(self, member: Member, message: Installed) -> None:
+        """A learner has applied all fragments at once. Its word of each may be lost or late."""
+        run = self.run
+        run.write_row(
+            "install",
+            learner=member.learner,
+            generation=member.generation,
+            step=message.step,
+            versions=[list(version) for version in message.versions],
+        )
+        for fragment, version in enumerate(message.versions):
+            self.rounds.downloads.applied(member, fragment, version)
+            if version > member.versions[fragment]:
+                run.record_apply(member, member.generation, (message.step, fragment, version))
+                self.rounds.offers.applied(member, fragment, version)
+            self.rounds.lost_work.holds(member, fragment, message.odometer, message.kept_tokens)
+        self.rounds.lost_work.book()
 
     def review_applies(self) -> None:
         """Drop the versions, and book the work, that the learners have overwritten."""

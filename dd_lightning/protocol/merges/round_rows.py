@@ -50,6 +50,7 @@ def record_merge(
 ) -> None:
     """Write a merge's row, and note for each learner that was asked whether it took part."""
     quorum_s = round_.quorum_s if round_.quorum_s is not None else round_.opened_s
+    of_pass = {"first_of_pass": round_.first_of_pass, "keeps_momentum": merge.keeps_momentum}
     run.write_row(
         "merge",
         epoch=merge.epoch,
@@ -76,6 +77,7 @@ def record_merge(
         downloads={name: value for name, value in asdict(merge.downloads).items() if value},
         opened_s=round_.opened_s,
         clock=dict(sorted(run.fragments.contains[merge.fragment].items())),
+        **(of_pass if round_.first_of_pass else {}),
         **({"logged": dict(result.logged)} if result.logged else {}),
     )
     for learner in round_.roster:

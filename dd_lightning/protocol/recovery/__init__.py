@@ -1,6 +1,7 @@
-"""Decides whose weights count after the syncer was away, or has lost its latest merges.
+"""Keeps every copy of the model whole through crashes, outages and late sites.
 
-Begin with `lineage.py`, which has the invariant: the tokens in a fragment never fall, except by a
-rollback. `survivors.py` has the learners' parts in a recovery, and `course.py` begins and ends one.
-`sources.py` chooses the learners that it takes, and `waiting.py` those for which it waits.
+Three rules do that. The syncer commits snapshots in all fragments or in none (`passes.py`). A
+learner installs a model at one step boundary (`whole_model.py`). And long work never enters an
+ordinary round, but causes another pass (`phases.py`, where a reader should begin). `worth.py` has
+the one comparison by which models are chosen.
 """

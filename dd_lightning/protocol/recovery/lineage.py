@@ -5,27 +5,26 @@ They enter an outer step only if that version is the newest one, or the one befo
 newest may still be on its way. All other work is late: the learner adds it to the newest weights,
 or drops it.
 
-After an outage, learners may hold more tokens than the global weights. Their weights then *lead*,
-and take the place of the global ones. That merge is a *re-anchor*: an average, with no outer step.
+A *line* is a series of ordinary merges. Each commit of a pass begins a new one.
 """
 
 from __future__ import annotations
 
+import math
+from collections import deque
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
+from statistics import median_low
 from typing import Any, NamedTuple
 
 from dd_lightning.protocol.actions import Merge
 from dd_lightning.protocol.members import Member
-from dd_lightning.protocol.messages import Contents, Contribution, Join, Version
+from dd_lightning.protocol.messages import Contents, Contribution, Version
 
 MOST_LAG = 1  # merges that a learner's weights may lack
 OUTDATED = "outdated"  # the verdict on a finished learner's weights that lack more
 NEAR = 2  # learners in step with the run hold less than so many rounds of unmerged work
 FAR = 4  # more rounds of work than this are too valuable to be averaged away
-# Merged work is replaced only by so many times its tokens. A learner that has merely kept pace with
-# the run holds a little more than the run, since each apply discards a few steps.
-MARGIN = 1.5
 
 
 def descends(version: Version, ancestor: Version) -> bool:
@@ -49,24 +48,6 @@ class Weights(NamedTuple):
         return self.inherited + self.own
 
 
-class Next(NamedTuple):
-    """What a merge makes of its contributions.
-
-    Attributes:
-        number: of the new version. It counts H steps that no merge has had as one merge.
-        floor: as in `Fragment`.
-        source: the weights that a re-anchor builds on; None for an outer step.
-        takes: for each contribution, whether it is merged.
-        replaces: whether merged work leaves the model.
-    """
-
-    number: int
-    floor: int
-    source: Weights | None
-    takes: tuple[bool, ...]
-    replaces: bool = False
-
-
 @dataclass(slots=True)
 class _Line:
     newest: Version  # under the start number with which it was made
@@ -74,10 +55,10 @@ class _Line:
     tokens: int = 0  # of the newest version
     before: int = 0  # tokens of the version before it
     least: int = 0  # weights with fewer tokens would undo a long merge
-    shared: int = 0  # at most so many tokens are also in weights from before this start
     step: int = 0  # of the run, when the newest version's contributions were copied
-    merges: int = 0  # in this start of the syncer
-    replaced_at: int = 0  # the number of its last re-anchor in this start; 0: none
+    restored: int = -1  # the number of the checkpoint's version; -1 without a checkpoint
+    saved_from: Version = (0, 0)  # `oldest`, as the checkpoint has it
+    replaced_at: int = 0  # the number of its last commit in this start; 0: none
 
 
 class Lineage:
@@ -87,6 +68,8 @@ class Lineage:
         self._epoch = epoch
         self._sync_every = sync_every
         self._lines = [_Line(version, (0, max(0, version[1] - MOST_LAG))) for version in versions]
+        self._spans: deque[int] = deque(maxlen=3 * len(versions))  # steps of the last merges
+        self.has_grown = False  # by an ordinary merge, since the last commit or this start
 
     def begin_at(self, step: int) -> None:
         """Note the step of the run's first weights."""
@@ -99,10 +82,48 @@ class Lineage:
         """Return what the fragment's newest version contains."""
         return Contents(self._lines[fragment].tokens, self._lines[fragment].step)
 
-    def newest(self, fragment: int, own: int = 0) -> Weights:
-        """Measure the fragment's newest version, with `own` tokens on top of it."""
+    @property
+    def worth(self) -> int:
+        """The tokens in the poorest fragment."""
+        return min((line.tokens for line in self._lines), default=0)
+
+    @property
+    def step(self) -> int:
+        """The run's step in the fragment that was merged last."""
+        return max(line.step for line in self._lines)
+
+    @property
+    def usual_steps(self) -> int:
+        """The steps between two merges of a fragment, as observed; 0 if unknown."""
+        return median_low(self._spans) if len(self._spans) > len(self._lines) else 0
+
+    def lag(self, fragment: int, version: Version, tokens: int) -> float:
+        """Return how many merges a version with so many tokens lacks; infinity if it is not on
+        the line. Of an earlier start only the checkpoint's last two versions are known to be."""
         line = self._lines[fragment]
-        return Weights((self._epoch, line.newest[1]), line.tokens, 0, own)
+        start, number = version
+        if self.is_replaced(fragment, version):
+            return math.inf
+        is_saved = line.restored - MOST_LAG <= number <= line.restored and tokens <= line.tokens
+        if start < self._epoch and not (is_saved and descends(version, line.saved_from)):
+            return math.inf
+        return line.newest[1] - number
+
+    @property
+    def is_as_restored(self) -> bool:
+        """Whether this start has neither merged nor committed anything."""
+        return not self.has_grown and not any(line.replaced_at for line in self._lines)
+
+    def is_commit(self, fragment: int, version: Version) -> bool:
+        """Return whether the last commit has made this version."""
+        replaced_at = self._lines[fragment].replaced_at
+        return bool(replaced_at) and version == (self._epoch, replaced_at)
+
+    def is_continued_by(self, versions: Sequence[Version]) -> bool:
+        """Return whether weights on these versions have all merges of the restored checkpoint,
+        and the global weights have had no others."""
+        pairs = zip(versions, self._lines, strict=True)
+        return self.is_as_restored and all(descends(held, line.oldest) for held, line in pairs)
 
     def weights(
         self, fragment: int, version: Version, stated: Contents | None, steps: int, own: int
@@ -114,25 +135,11 @@ class Lineage:
         estimate = max(0, line.tokens + (version[1] - line.newest[1]) * each)
         return Weights(version, stated.tokens if stated else estimate, steps, own)
 
-    def stated_by(self, join: Join, fragment: int, version: Version) -> Contents | None:
-        """Return what a learner's join tells of a version, or None if the estimate is better.
-
-        After its join, a learner may apply a version that an earlier syncer had sent. That version
-        contains at least as much as the one that the learner has stated.
-        """
-        if fragment < len(join.versions) and version[0] < self._epoch:
-            held = join.versions[fragment]
-            if held[0] == version[0] and held < version:
-                least = join.contents_of(fragment, held)
-                estimate = self.weights(fragment, version, None, 0, 0).tokens
-                return least if least and least.tokens > estimate else None
-        return join.contents_of(fragment, version)
-
     def held_by(self, member: Member, fragment: int) -> Weights:
         """Measure the weights that a learner holds, as far as it has reported."""
         version = member.versions[fragment]
         steps, _ = member.work(fragment)
-        stated = self.stated_by(member.join, fragment, version)
+        stated = member.join.contents_of(fragment, version)
         return self.weights(fragment, version, stated, steps, member.account.pending(fragment))
 
     def uploaded(self, upload: Contribution) -> Weights:
@@ -152,80 +159,15 @@ class Lineage:
         oldest = line.newest if merges_first else line.oldest
         return descends(weights.version, oldest) and weights.tokens >= line.least
 
-    def continues(self, fragment: int, weights: Weights) -> bool:
-        """Return whether these weights are from before this start, and lack no merged work."""
-        is_earlier = weights.version[0] < self._epoch and not self._lines[fragment].merges
-        return is_earlier and self.admits(fragment, weights)
-
-    def leads(self, fragment: int, weights: Weights, may_replace: bool = False) -> bool:
-        """Return whether these weights call for a re-anchor.
-
-        Weights that lack merged work do so only if their learner `may_replace` that.
-        """
-        line = self._lines[fragment]
-        # An outer step on so much work would overshoot.
-        is_far = weights.inherited > line.tokens or weights.steps >= NEAR * self._sync_every
-        if self.continues(fragment, weights):
-            return is_far
-        is_richer = may_replace and weights.tokens > line.tokens
-        return is_richer and (is_far or not self.admits(fragment, weights))
-
-    def challenge(
-        self,
-        held: Mapping[int, Weights],
-        round_tokens: float,
-        coming: Mapping[int, Weights] | None = None,
-    ) -> bool:
-        """Return whether a learner's fragments hold clearly more tokens than the global ones.
-
-        They are judged together, since fragments of two lines would not form a model. The weights
-        that are `coming` stand in for the global ones. If some of those lack much training, the
-        others are worth no more.
-        """
-        others = {index: (coming or {}).get(index) or self.newest(index) for index in held}
-        most = min((other.tokens for other in others.values()), default=0) + FAR * round_tokens
-        trained = merged = 0.0  # its surplus in all tokens, and in those that were merged once
-        for fragment, weights in held.items():
-            line = self._lines[fragment]
-            other = others[fragment]
-            is_of_one_start = weights.version[0] == other.version[0]
-            shared = min(weights.inherited, other.inherited if is_of_one_start else line.shared)
-            trained += weights.tokens - shared - MARGIN * max(0, min(other.tokens, most) - shared)
-            merged += weights.inherited - other.tokens
-        return max(trained, merged) > FAR * round_tokens * len(held)
-
-    def is_just_recovered(self, fragment: int) -> bool:
-        """Return whether a re-anchor has made the fragment's newest version, or the first merge
-        after a restart. Its next merge waits for all other fragments, and so may be long."""
-        line = self._lines[fragment]
-        is_first = line.merges == 1 and self._epoch > 1
-        return is_first or 0 < line.replaced_at == line.newest[1]
-
-    def as_restored(self) -> set[int]:
-        """Return the fragments that this start of the syncer has not merged yet."""
-        return {fragment for fragment, line in enumerate(self._lines) if not line.merges}
-
     def is_replaced(self, fragment: int, version: Version) -> bool:
-        """Return whether a re-anchor has put other weights in the place of this version."""
-        return version < (self._epoch, self._lines[fragment].replaced_at)
+        """Return whether a commit has put other weights in the place of this version."""
+        replaced_at = self._lines[fragment].replaced_at
+        return replaced_at > 0 and version < (self._epoch, replaced_at)
 
-    def richest(self, uploads: Sequence[Contribution]) -> Contribution:
-        """Return the contribution whose weights hold the most tokens."""
-        return max(uploads, key=lambda upload: self.uploaded(upload).tokens)
-
-    def outer_step(self, fragment: int, uploads: Sequence[Contribution]) -> Next:
-        """Return the ordinary merge of these contributions."""
+    def floor(self, fragment: int) -> int:
+        """Return `Fragment.floor` for the fragment's next ordinary merge."""
         line = self._lines[fragment]
-        admitted = tuple(self.admits(fragment, self.uploaded(upload)) for upload in uploads)
-        floor = max(line.oldest[1], line.newest[1] - MOST_LAG)
-        return Next(line.newest[1] + 1, floor, None, admitted)
-
-    def reanchor(self, fragment: int, best: Weights, takes: tuple[bool, ...]) -> Next:
-        """Return the merge that averages the leading weights with the others that it `takes`."""
-        line = self._lines[fragment]
-        number = max(line.newest[1] + 1, best.version[1] + best.steps // self._sync_every) + 1
-        has_all = self.continues(fragment, best) or best.version == self.newest(fragment).version
-        return Next(number, number, best, takes, not has_all)
+        return max(line.oldest[1], line.newest[1] - MOST_LAG)
 
     def merged(
         self,
@@ -235,32 +177,43 @@ class Lineage:
         stretch: float = 1.0,
         adds_late_work: bool = False,
         small: Container[str] = (),
+        apart: Container[str] = (),
     ) -> None:
         """Add the version that was made of these contributions, which are of the run's `step`.
 
         Rounds are `stretch` times rarer than planned. If the codec `adds_late_work`, even richer
-        weights do not undo a long merge. The steps of `small` learners do not make it long.
+        weights do not undo a long merge. The steps of `small` learners do not make it long. The
+        work of learners that are `apart` counts as one round's, to which the merge has scaled it.
         """
         line = self._lines[merge.fragment]
-        given = list(map(self.uploaded, used))
-        inherited = max(held.inherited for held in given)
         usual = self._sync_every * stretch
+        given = list(map(self.uploaded, used))
+        for index, held in enumerate(given):
+            if used[index].learner in apart and held.steps > usual:
+                given[index] = held._replace(
+                    steps=int(usual), own=int(held.own * usual / held.steps)
+                )
+        inherited = max(held.inherited for held in given)
         long = max(int(held.own * (1 - FAR * usual / held.steps)) for held in given)
-        is_replaced = merge.version[1] > line.newest[1] + 1  # by leading weights
-        kept = min(line.tokens, inherited) if is_replaced else line.tokens
         line.before = line.tokens
-        line.least = max(line.tokens, kept + long)
+        line.least = line.tokens + max(0, long)
         line.tokens = max(line.least, inherited + sum(held.own for held in given))
         large = [upload.work for upload in used if upload.learner not in small]
         is_long = any(not work.bits and work.steps > FAR * usual for work in large)
         line.oldest = merge.version if is_long and adds_late_work else line.newest
-        line.merges += 1
         line.newest = merge.version
+        self._spans.append(step - line.step)
         line.step = step
-        if is_replaced:
-            line.oldest = merge.version
-            line.shared = inherited
-            line.replaced_at = merge.version[1]
+        self.has_grown = True
+
+    def committed(self, merge: Merge, contents: Contents) -> None:
+        """Begin a new line with the version that a commit has made."""
+        line = self._lines[merge.fragment]
+        line.before = line.least = line.tokens = contents.tokens
+        line.step = contents.step
+        line.oldest = line.newest = merge.version
+        line.replaced_at = merge.version[1]
+        self.has_grown = False
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -276,5 +229,6 @@ class Lineage:
         for fragment, line in enumerate(self._lines):
             line.tokens, line.before, line.least = state["line_tokens"][fragment]
             line.newest, line.oldest = map(tuple, state["lines"][fragment])
-            line.shared = line.tokens
+            line.restored = line.newest[1]
+            line.saved_from = line.oldest
             line.step = state["fragment_steps"][fragment] if "fragment_steps" in state else step

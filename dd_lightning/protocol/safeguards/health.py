@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
 from dd_lightning.protocol.messages import ContributionHeader, Join, Version
-from dd_lightning.protocol.run_parts import Fragments
+from dd_lightning.protocol.run_parts import Fragments, RecoveryState
 from dd_lightning.protocol.safeguards.guard import NORM, Finding
 
 KEPT_OUT = "kept out"
@@ -33,6 +33,7 @@ class WatchedRun(Protocol):
     versions: list[Version]
     fragments: Fragments
     progress: int
+    recovery: RecoveryState
 
     def by_learner(self, table: Any) -> Any: ...
     def write_row(self, event: str, **fields: Any) -> None: ...
@@ -84,8 +85,8 @@ class Health:
         if not record.in_a_row:
             record.first_step = header.step
         is_new_episode = abs(header.step - record.counted_step) >= EPISODE
-        # Until a rebuilt run has re-anchored, a reload may bring the faulty weights back.
-        is_relapse = is_new_episode and not run.fragments.reanchor
+        # Until a rebuilt run has recovered, a reload may bring the faulty weights back.
+        is_relapse = is_new_episode and not run.recovery.is_under_way
         counts = is_relapse or not record.in_a_row
         if counts:
             record.in_a_row += 1

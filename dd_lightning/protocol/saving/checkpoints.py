@@ -130,8 +130,7 @@ class Checkpoints:
         """Request a checkpoint if there are new merges, and the interval or a snapshot is due."""
         run = self.run
         is_due = now >= self._due_s and run.merges >= self._due_merges and self._has_news
-        # During a recovery a checkpoint would mix two ages, and the learners hold what it lacks.
-        if run.shortfalls.is_recovering or self.write.in_flight or self._is_snapshot_wanted:
+        if self.write.in_flight or self._is_snapshot_wanted:
             return
         if self._is_snapshot_due():
             self._want_snapshot()
@@ -203,7 +202,10 @@ class Checkpoints:
         if self._keeps_replaced or self._replaced_merges == run.merges:
             self._replaced_merges = run.merges
             state["replaced"] = True
-        return state | run.shortfalls.label()
+        has_recovered = run.lineage.has_grown or (not run.merges and not run.history.resumed)
+        if run.recovery.is_under_way or not has_recovered:  # only learners hold the later steps
+            state["progress"] = min(run.progress, run.lineage.step)
+        return state
 
     def request_last(self) -> bool:
         """Request a checkpoint of all merges, and return whether one is still to be written.

@@ -11,9 +11,8 @@ from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from dd_lightning.protocol.members import LOST, Member
-from dd_lightning.protocol.recovery.survivors import RestartedRun
-from dd_lightning.protocol.recovery.waiting import RecoveryWait
-from dd_lightning.protocol.run_parts import Tokens
+from dd_lightning.protocol.recovery.shortfalls import RecoveringRun
+from dd_lightning.protocol.run_parts import Arrivals, History, Notices, Tokens
 from dd_lightning.protocol.sites.site_states import (
     CRASHED,
     LEFT,
@@ -54,11 +53,13 @@ class Absence(NamedTuple):
     reason: str = ""
 
 
-class AttendedRun(RestartedRun, Protocol):
+class AttendedRun(RecoveringRun, Protocol):
     """What `Attendance` uses of the `RunState` that holds it."""
 
     tokens: Tokens
-    recovery_wait: RecoveryWait
+    arrivals: Arrivals
+    history: History
+    notices: Notices
 
     @property
     def is_done(self) -> bool: ...
@@ -227,7 +228,7 @@ class Attendance:
 
     def _is_overdue(self, name: str, is_needed: bool, now: float) -> bool:
         run = self.run
-        if name in run.recovery_wait.awaited:  # that wait has a warning of its own
+        if name in run.recovery.awaited:  # that wait has a warning of its own
             return False
         state, reason = self._absence(name)
         if reason == STOPPED or state == REVOKED:  # the operator knows

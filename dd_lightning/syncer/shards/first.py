@@ -137,7 +137,8 @@ class Shards:
         restored: SyncerCheckpoint | None,
     ) -> None:
         self.has_begun = False  # all have been ready
-        self.fragments = StoredFragments(channel, run.config.part)  # the first syncer's own
+        # the first syncer's own
+        self.fragments = StoredFragments(channel, settings.run_dir / "syncer", run.config.part)
         self._run = run
         self._channel = channel
         self._folder = whole_run(settings.run_dir)

@@ -21,6 +21,7 @@ from dd_lightning.protocol.messages import (
     Contribution,
     ContributionHeader,
     Count,
+    SnapshotPart,
     Version,
 )
 from dd_lightning.stored.checkpoint import PART_NAME
@@ -234,7 +235,7 @@ class Left(_Tagged, frozen=True):
 
     session: str
     reason: str
-    begun: list[ContributionHeader]
+    begun: list[ContributionHeader | SnapshotPart]
     wire_bytes: tuple[int, int]
 
 

@@ -76,7 +76,7 @@ class Store:
         self._runtime = runtime
         self._tell = tell
         self._config = SyncerConfig()  # the run's, from `SetUp` on
-        self._fragments = StoredFragments(channel, begin.part)
+        self._fragments = StoredFragments(channel, self._folder, begin.part)
         self._stream = RoundStream(bell)
         self._has_jobs = False
         self._admitted: set[str] = set()  # sessions

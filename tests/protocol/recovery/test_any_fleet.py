@@ -106,13 +106,14 @@ ONCE_FAILED = {
     1800800235: "one of three sources finishes in the middle of the recovery",
     1800800906: "a large site returns from its file just after a long merge of a tiny one",
     1812300014: "a tiny site uses up the schedule while the large one is cut off",
-}
-STILL_FAIL = {
     1800211065: "a crash ends a slow recovery, and new sites stand in for its thin source",
     1800500243: "a site is cut off in its download of the recovered model, and becomes the source",
     1800600506: "one source crashes and one pauses in a recovery, and then the syncer is lost",
     1800800731: "one of two sources is cut off before its last fragment, for longer than the wait",
+    1812400017: "an install takes many steps, over a thin link that is not measured yet",
 }
+AFTERSHOCKS_THAT_ONCE_FAILED = [87, 89, 147, 148, 219, 2067, 3024, 3121]
+AFTERSHOCKS_THAT_ONCE_FAILED += [1812300008, 1812300009, 1812300012, 1812400016]
 
 
 @each_seed(slow=8)
@@ -120,7 +121,7 @@ def test_fresh_fleets(seed):
     play_seed(seed)
 
 
-@each_seed(quick=1, slow=8, first=1000, once_failed=[87, 89, 147, 148, 219, 3024])
+@each_seed(quick=1, slow=8, first=1000, once_failed=AFTERSHOCKS_THAT_ONCE_FAILED)
 def test_a_second_failure_in_or_soon_after_a_recovery(seed):
     play(drawn_aftershock(seed))
 
@@ -129,23 +130,3 @@ def test_a_second_failure_in_or_soon_after_a_recovery(seed):
 @pytest.mark.parametrize("seed", ONCE_FAILED, ids=ONCE_FAILED.values())
 def test_fleets_that_once_failed(seed):
     play_seed(seed)
-
-
-@pytest.mark.slow
-@pytest.mark.xfail(raises=AssertionError, strict=True, reason="a known fault of the recovery")
-@pytest.mark.parametrize("seed", STILL_FAIL, ids=STILL_FAIL.values())
-def test_fleets_that_still_fail(seed):
-    play_seed(seed)
-
-
-AFTERSHOCKS_THAT_FAIL = {
-    2067: "the syncer crashes when a new site has downloaded most of the recovered model",
-    3121: "both sources are lost after two fragments, and a thin reserve supplies the others",
-}
-
-
-@pytest.mark.slow
-@pytest.mark.xfail(raises=AssertionError, strict=True, reason="a known fault of the recovery")
-@pytest.mark.parametrize("seed", AFTERSHOCKS_THAT_FAIL, ids=AFTERSHOCKS_THAT_FAIL.values())
-def test_second_failures_that_still_leave_unequal_fragments(seed):
-    play(drawn_aftershock(seed))

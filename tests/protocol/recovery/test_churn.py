@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from dd_lightning.protocol import pacing
+from dd_lightning.protocol.run_parts import RETURNING
 from dd_lightning.protocol.saving.saved_steps import flaws
 from dd_lightning.protocol.sites import forgetting
 from tests.draws import each_seed
@@ -51,11 +52,11 @@ def test_a_newcomer_does_not_dilute_the_steps_of_a_long_outage():
 
 @pytest.mark.parametrize(("link", "joins_after_s"), [(GOOD, 166), (GOOD, 190), (THIN, 154)])
 def test_a_newcomer_does_not_displace_the_steps_of_a_slow_recovery(link, joins_after_s):
-    churn = Churn([THIN, link], steps=300).run(40)
+    churn = Churn([THIN, link], steps=400).run(40)
     churn.restart_syncer(0, 30)
     churn.replace_machine(1, joins_after_s)
     syncer = churn.run().check().syncer
-    assert min(syncer.worth) > 0.75 * 300
+    assert min(syncer.worth) > 0.75 * 400
     assert min(weights @ churn.sites[1].own for weights in syncer.theta) > 10
 
 
@@ -72,28 +73,23 @@ def test_no_round_waits_for_a_learner_that_must_first_download_its_weights(seed,
 
 @pytest.mark.parametrize(
     ("link", "crash_s", "steps"),
-    [(THIN, 60, 300), (2 * THIN, 100, 400)],
+    [(THIN, 60, 300), (2 * THIN, 115, 400)],
     ids=["newcomers overtake it", "the run ends meanwhile"],
 )
 def test_a_thin_survivor_is_recovered_in_all_fragments(link, crash_s, steps):
-    churn = Churn([GOOD, GOOD, GOOD, link], steps=steps).run(crash_s)
+    churn = Churn([GOOD, GOOD, GOOD, link], steps=steps, checkpoint_every_s=40).run(crash_s)
     churn.restart_syncer(0, 5)
     for site in range(3):
         churn.replace_machine(site, 5)
     churn.run().check()
-    assert [row["contributors"] for row in reanchors(churn)] == [["1003"]] * 12
+    assert churn.commits()[0] == ("1003",)
 
 
 @pytest.mark.parametrize(("crash_s", "cut_s"), [(125, None), (140, None), (125, 222), (125, 250)])
-def test_a_thin_survivor_brings_its_work_also_on_the_fragments_whose_downloads_it_has_missed(
-    crash_s, cut_s
-):
+def test_a_thin_survivor_that_has_slept_brings_its_later_work_in_all_fragments(crash_s, cut_s):
     churn = Churn([GOOD, THIN], checkpoint_every_s=10)
     churn.plan_event(40, "sleep", 1, 75)
-    churn.run(crash_s)
-    held = [number for _, number in churn.sites[1].life.core.join_state().versions]
-    assert max(held) - min(held) > 4
-    churn.restart_syncer(0, 90)
+    churn.run(crash_s).restart_syncer(0, 90)
     churn.replace_machine(0, 100)
     if cut_s:
         churn.plan_event(cut_s, "cut_link", 1, 2)
@@ -103,28 +99,18 @@ def test_a_thin_survivor_brings_its_work_also_on_the_fragments_whose_downloads_i
 
 
 def test_a_second_crash_during_the_recovery_loses_nothing():
-    churn = crashed([GOOD, THIN], 400).run(240)
-    assert 0 < len(churn.syncer.core.run.fragments.reanchor) < 12
+    churn = crashed([GOOD, THIN], 400).until_uploaded(6)
     churn.restart_syncer(0, 5)
     assert not churn.run().check().said(SAYS_LOSS)
 
 
-def test_a_survivor_that_dies_during_the_recovery_is_named():
-    churn = crashed([GOOD, THIN], 300).run(240)
+@pytest.mark.parametrize("with_the_syncer", [False, True])
+def test_the_steps_of_a_survivor_that_dies_in_its_upload_are_trained_again(with_the_syncer):
+    churn = crashed([GOOD, THIN], 300).until_uploaded(6)
+    if with_the_syncer:
+        churn.restart_syncer(0, 5)
     churn.replace_machine(1, 5)
-    (warning,) = churn.run(280).said(SAYS_LOSS)
-    assert "lacks the steps from 0 to" in warning and "--to-step 0" in warning
-    churn.roll_back(300)
     assert min(churn.run().check().syncer.worth) > 0.75 * 300
-
-
-def test_a_survivor_that_dies_with_the_syncer_during_the_recovery_is_named():
-    """The only learner that is left holds some recovered fragments, and some old ones."""
-    churn = crashed([GOOD, THIN], 400).run(240)
-    churn.restart_syncer(0, 5)
-    churn.replace_machine(1, 5)
-    (warning,) = churn.run().check().said(SAYS_LOSS)
-    assert "lacks the steps from 0 to" in warning
 
 
 def test_lost_steps_are_trained_again_if_a_second_crash_comes_before_the_first_recovery_merge():
@@ -159,13 +145,12 @@ def test_a_learner_that_has_outlived_two_syncers_is_not_said_to_come_from_a_chec
     assert not churn.run().said(["from a checkpoint"])
 
 
-@pytest.mark.parametrize(("cut_s", "is_given_up"), [(20, False), (50, True)])
-def test_a_recovery_waits_for_its_source_or_warns_until_that_returns(cut_s, is_given_up):
-    churn = crashed([GOOD, THIN], 450).run(280)
+@pytest.mark.parametrize("cut_s", [20, 50])
+def test_a_source_that_is_cut_off_in_its_upload_still_brings_its_training(cut_s):
+    churn = crashed([GOOD, THIN], 450).until_uploaded(8)
     churn.cut_link(1, cut_s)
-    churn.run().check()
-    assert bool(churn.said(SAYS_LOSS)) == bool(churn.said(["are recovered"])) == is_given_up
-    assert min(churn.syncer.worth) > 0.75 * 450
+    assert min(churn.run().check().syncer.worth) > 0.75 * 450
+    assert min(weights @ churn.sites[1].own for weights in churn.syncer.theta) > 75
 
 
 def test_replaced_machines_are_forgotten_also_across_a_restart():
@@ -203,7 +188,7 @@ def test_syncers_go_back_to_one_step_although_one_was_restarted():
     churn = Churn([GOOD], syncers=2, steps=330, checkpoint_every_s=128).run(70)
     churn.restart_syncer(1, 20)
     churn.run(300).roll_back(100)
-    assert 100 < churn.syncer.saved["state"]["progress"] <= 200
+    assert 70 < churn.syncer.saved["state"]["progress"] <= 200
     assert not churn.run().check().said(SAYS_LOSS)
 
 
@@ -211,7 +196,7 @@ def test_steps_that_a_lost_syncer_takes_with_it_are_trained_again_in_all_fragmen
     churn = Churn([GOOD], syncers=2, steps=80).run(40)
     churn.restart_syncer(1, 5)
     churn.replace_machine(0, 5)
-    assert min(churn.run().check().syncer.worth) > 0.85 * 80 and not churn.named_loss
+    assert min(churn.run().check().syncer.worth) > 0.85 * 80
 
 
 def reanchors(churn):
@@ -227,7 +212,7 @@ def test_a_machine_that_has_slept_and_wakes_alone_does_not_pull_the_model_back(b
     assert not churn.said(SAYS_LOSS) and not reanchors(churn)
 
 
-@pytest.mark.parametrize(("stop_s", "is_replaced"), [(120, False), (60, True)])
+@pytest.mark.parametrize(("stop_s", "is_replaced"), [(145, False), (60, True)])
 def test_steps_on_older_weights_count_only_if_they_hold_many_more_tokens(stop_s, is_replaced):
     churn = Churn([GOOD, GOOD], steps=300).run(20)
     churn.cut_link(1, 150)
@@ -248,23 +233,27 @@ def test_the_run_goes_on_from_a_sleeper_once_a_further_syncer_has_lost_the_later
     assert min(churn.run().check().syncer.worth) > 0.85 * 170
 
 
-def test_a_checkpoint_during_a_recovery_is_not_due_or_says_that_it_is_mixed():
-    churn = Churn([THIN], steps=300, checkpoint_every_s=30).run(40)
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_checkpoint_in_a_pass_has_the_old_model_or_the_new_one(is_committed):
+    churn = Churn([THIN], steps=300).run(40)
     churn.restart_syncer(0, 100)
-    syncer, saved = churn.syncer, len(churn.syncer.saves)
-    assert 0 < len(reanchors(churn.run(220))) < 12 and len(syncer.saves) == saved
+    churn.until_uploaded(6)
+    if is_committed:
+        churn.until_phase(RETURNING)
+    syncer, before = churn.syncer, len(churn.syncer.saves)
     syncer.core.request_checkpoint(churn.now)
-    state = churn.run(240).syncer.saved["state"]
-    assert state["progress"] < 40 and "saved during a recovery" in str(flaws(state))
+    saved = churn.until(lambda: len(syncer.saves) > before).syncer.saved
+    worth = [weights.sum().item() for weights in saved["theta"]]
+    assert min(worth) > 100 if is_committed else max(worth) == 0
+    assert not flaws(saved["state"])
 
 
-def test_a_rollback_takes_the_checkpoint_from_before_a_recovery_and_not_a_mixed_one():
+def test_a_rollback_in_a_pass_takes_the_checkpoint_from_before_it():
     churn = Churn([THIN], steps=300).run(100)
     churn.restart_syncer(0, 5)
-    churn.run(160).syncer.core.request_checkpoint(churn.now)
-    assert flaws(churn.run(175).syncer.saved["state"])
-    churn.roll_back(300)
+    churn.until_uploaded(6).roll_back(300)
     assert not any(map(torch.any, churn.syncer.saved["theta"]))  # the first weights are zero
+    churn.run().check()
 
 
 def test_repeated_data_are_named_also_if_the_syncer_is_restarted_before_their_site_returns():
@@ -274,18 +263,6 @@ def test_repeated_data_are_named_also_if_the_syncer_is_restarted_before_their_si
     churn.run(170).syncer.core.request_checkpoint(churn.now)
     churn.run(172).restart_syncer(0, 1)
     assert churn.run(230).said(["learner 1002 continues its data from a checkpoint"])
-
-
-def test_a_checkpoint_says_that_it_is_mixed_also_if_the_recovery_has_waited_for_sites():
-    churn = Churn([0.3, GOOD, GOOD], steps=300, checkpoint_every_s=10).run(45)
-    churn.restart_syncer(0, 1)
-    for site in (1, 2):
-        churn.replace_machine(site, 100)
-    while not reanchors(churn):
-        assert not churn.run(churn.heap[0][0]).is_over
-    churn.syncer.core.request_checkpoint(churn.now)
-    state = churn.run(churn.now + 1).syncer.saved["state"]
-    assert state["progress"] <= 45 and "saved during a recovery" in str(flaws(state))
 
 
 @pytest.mark.parametrize("index", [0, 1])
@@ -321,13 +298,13 @@ def test_a_crash_between_the_last_merges_and_their_checkpoint_loses_nothing(merg
 
 
 @pytest.mark.parametrize("dies_s", [180, 218, None])
-def test_the_steps_during_a_slow_recovery_are_saved_or_named(dies_s):
+def test_the_steps_during_a_slow_recovery_are_saved_or_trained_again(dies_s):
     churn = Churn([THIN], steps=260).run(40)
     churn.restart_syncer(0, 30)
     if dies_s:
         churn.run(dies_s).change_link(0, GOOD)
         churn.replace_machine(0, 1)
-    assert bool(churn.run().check().named_loss) == bool(dies_s)
+    assert min(churn.run().check().syncer.worth) > 0.65 * 260
 
 
 @pytest.mark.parametrize(("cut_s", "is_told"), [(30, True), (110, False)])

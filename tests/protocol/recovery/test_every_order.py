@@ -7,6 +7,7 @@ event. Where messages are delayed, weights arrive a step later, so that events m
 
 import copy
 import sys
+from functools import partial
 
 import pytest
 import torch
@@ -83,6 +84,8 @@ class Site(Toy):
             self.core.on_fragment(message, payload)
         elif isinstance(message, msg.Pull):
             self.core.on_pull(message, now)
+        elif isinstance(message, msg.Freeze):
+            self.core.on_freeze(message, now)
         elif isinstance(message, msg.Closed):
             self.core.on_closed(message.fragment, message.round)
         elif isinstance(message, msg.Verdict):
@@ -152,11 +155,14 @@ class Run:
             case act.SendFragment() if action.session in links:
                 fields = (action.generation, 0, action.version, action.round, action.merged_upto)
                 keep = core.rounds.downloads.copies.keeps(core.run.members[action.session[0]], 0)
-                message = msg.Fragment(*fields, VALUES, contents=action.contents, keep=keep)
+                kind = partial(msg.Staged, order=action.order) if action.order else msg.Fragment
+                message = kind(*fields, VALUES, contents=action.contents, keep=keep)
                 self.send(action.session, message, self.theta)
             case act.SetInitial():
                 self.theta = action.values["w000"]
                 core.initialized(0, now)
+            case act.Merge(is_trial=True):
+                core.merged(action, act.MergeResult("", None, 0.0), now)
             case act.Merge():
                 after = union(
                     upload.values["w000"] + self.theta * bool(upload.header.bits)
@@ -264,9 +270,10 @@ class Run:
         merges = self.core.run.merges
         self.train(SHORT)
         assert self.core.run.merges > merges and self.theta.sum() >= best, (self.theta, best)
-        self.judge.ended(self.theta, 0.8 * self.core.run.progress * BATCHES[0], self.warnings)
+        self.judge.ended(self.warnings)
+        assert self.theta.sum() >= 0.8 * self.core.run.progress * BATCHES[0] - self.judge.usual
         self.judge.counted(self.core.run.tokens_merged, self.theta)
-        least_step = sum(BATCHES) if self.config.budget_tokens else 0  # else `ended` has judged it
+        least_step = sum(BATCHES) if self.config.budget_tokens else 0  # else it is judged above
         for site in self.sites:
             self.judge.scheduled(site.position, self.theta, least_step, sum(BATCHES))
 

@@ -66,31 +66,20 @@ def test_at_the_limit_of_max_stale_it_enters_all_fragments_or_none(seconds):
     assert not merged or missed < 21.5
 
 
-@pytest.mark.parametrize("moment", MOMENTS)
-def test_it_is_neither_lost_nor_waited_for_when_a_larger_learner_replaces_the_model(moment):
-    fleet = cut_off(10, 5, 100)
-    fleet.advance(7 * SYNC_EVERY)
-    bring_back(fleet, "2", MOMENTS["in a merge"])
-    fleet.advance(fleet.merge_s)  # the next merge is the first that replaces a fragment
-    bring_back(fleet, "1", MOMENTS[moment])
-    assert merged_soon(fleet, "1", 7 * SYNC_EVERY) == {0, 1}
-    assert {merge.fragment for _, merge in fleet.merge_log if merge.reanchor} == {0, 1}
-
-
 def test_a_round_that_has_asked_its_old_connection_takes_it():
     specs = [Spec(steps=1000, step_s=0.1, latency=0.001)] * 2
     algorithm = {"fragments": 2, "sync_every": SYNC_EVERY, "grace_cap": 4}
     fleet = LinkFleet(specs, algorithm=algorithm)
     fleet.advance(1.5)
     fleet.cut("1", math.inf, silent=True)
-    fleet.advance(2.0)
+    fleet.advance(0.9)
     number = fleet.core.run.book.next_round
     fleet.current["1"].session = ""  # only the learner gives the connection up
     fleet.current["1"].link.disconnected()
     bring_back(fleet, "1", lambda run: run.book.next_round > number)
     fleet.advance(0.5)
     (upload,) = (e for e in fleet.events("contribution") if e["round"] == number and e["bits"])
-    assert (upload["learner"], upload["verdict"]) == ("1", "accepted") and upload["steps"] >= 20
+    assert (upload["learner"], upload["verdict"]) == ("1", "accepted") and upload["steps"] >= 12
 
 
 @pytest.mark.parametrize("links", [[1.5], [1.5, 1.5], [0.05, 1.5]], ids=str)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from dd_lightning.protocol.recovery import worth
 from dd_lightning.records.overview import _outlook
 from dd_lightning.records.summary import summarize, total_of
 from dd_lightning.syncer.saving import Saving
@@ -222,8 +223,11 @@ def test_a_rollback_that_the_mirror_lacks_is_a_problem_that_names_its_step():
 
 
 def test_a_mistake_in_the_rules_for_merges_is_named_in_tokens(monkeypatch):
+    is_richer = worth.is_richer
     monkeypatch.setattr(
-        "dd_lightning.protocol.recovery.lineage.Lineage.challenge", lambda *_: False
+        worth,
+        "is_richer",
+        lambda run, member, *rest: member.learner != "1000" and is_richer(run, member, *rest),
     )
     run = Unequal([LARGE, SMALL], timeouts={"recovery": 40}).run(20)
     run.judge.usual = 10**9
@@ -274,8 +278,7 @@ def test_a_slow_survivor_is_not_said_to_lack_the_steps_that_its_schedule_skips()
 def test_a_site_that_is_cut_off_during_the_recovery_adds_its_later_work_to_all_fragments_or_none():
     run = Unequal([LARGE, LARGE], steps=300, parameters=10**9).run(20)
     run.take_over(40, 0, 0)
-    run.run(66).cut_link(1, 120)
-    assert 0 < len(run.syncer.core.run.lineage.as_restored()) < len(run.syncer.theta)
+    run.until_uploaded(8).cut_link(1, 120)
     held = [weights[1].item() for weights in run.run().syncer.theta]
     assert max(held) - min(held) < 90 * 1000  # the 120 steps offline are in no fragment alone
 
@@ -286,7 +289,6 @@ def test_a_site_that_returns_during_the_recovery_is_in_all_fragments_or_in_none(
     run.take_over(120, 0, 36)  # the recovery begins after 30 s, and takes a step for a fragment
     run.pause(0, 118 if is_richer else 0)  # for nearly all of the outage
     run.run(175)
-    assert 0 < len(run.syncer.core.run.lineage.as_restored()) < len(run.syncer.theta)
     held = [weights[1].item() for weights in run.run(220).syncer.theta]
     outage = 800 * 120  # the late site's tokens in that time
     assert [tokens > outage for tokens in held] == [is_richer] * len(held)

@@ -129,10 +129,10 @@ def test_a_run_that_was_rebuilt_from_the_faulty_learner_gets_the_sound_weights(c
         contribution("faulty", 0, {name: faulty[name] for name in sound}, base=(0, 9)),
         contribution("sound", 0, sound, base=(0, 9)),
     ]
-    merged = module.merger.merge(
-        job(0, (1, 1), *held, reanchor=True), module.configure_optimizers()
-    )
-    assert merged.result.rejected == (("faulty", "norm"),)
+    optimizer = module.configure_optimizers()
+    trial = dataclasses.replace(job(0, (1, 1), *held, reanchor=True), is_trial=True)
+    assert module.merger.merge(trial, optimizer).result.rejected == (("faulty", "norm"),)
+    merged = module.merger.merge(job(0, (1, 1), held[1], reanchor=True), optimizer)
     torch.testing.assert_close(merged.published.values, sound, rtol=0, atol=0)
     message, _ = merged.published.message(SendFragment("s", 1, 0, (1, 1), (1, 1), None, (1, 0)))
     assert message.since is None
