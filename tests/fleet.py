@@ -268,7 +268,8 @@ class Fleet:
     @staticmethod
     def name_of(session: str, message: msg.ContributionHeader) -> tuple:
         """Of what is never to be sent twice."""
-        return session, message.fragment, message.generation, message.key, message.payload.kind
+        form = type(message), message.payload.kind
+        return session, message.fragment, message.generation, message.key, form
 
     def fate(self, message: msg.Message, payload, spec: Spec) -> list[float]:
         """How much later than due each copy arrives; empty: it is lost."""

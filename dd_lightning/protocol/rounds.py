@@ -99,6 +99,8 @@ class Rounds:
             round_.others_by_s = answers_s + longest_answer_s(run, others)
         if run.links.adapts:
             round_.small = run.sizes.small
+        if holders := {member.learner for member in asked if self._holds_a_pass(member, fragment)}:
+            round_.small = frozenset(round_.roster) - holders
         round_.grace_from_s = answers_s if answers_s > now else None
         for member in asked:
             if (at_s := asked_at(run, member, answers_s)) <= now:
@@ -168,6 +170,12 @@ class Rounds:
         return holding.is_pulled_as_held(member, fragment) and not self.kept.keeps(
             fragment, member.versions[fragment]
         )
+
+    def _holds_a_pass(self, member: Member, fragment: int) -> bool:
+        """Whether the learner has over a round's steps on top of a commit."""
+        is_on_commit = self.run.lineage.is_commit(fragment, member.versions[fragment])
+        steps = member.unmerged_steps(fragment) if is_on_commit else 0
+        return steps > self.run.config.algorithm.sync_every
 
     def _must_download(self, member: Member, fragment: int) -> bool:
         """Whether the member's weights are so old that it answers only once it has new ones."""

@@ -110,13 +110,11 @@ class Offers:
         return keeping
 
     def _holds_an_outage(self, member: Member, fragment: int) -> bool:
-        """Whether the learner has rounds of work, from an outage or a pass, that may be added to a
-        version."""
+        """Whether the learner has come back with rounds of work that may be added to a version."""
         run = self.run
-        rounds = member.unmerged_steps(fragment) / run.config.algorithm.sync_every
-        is_back = holding.is_as_joined(member, fragment) and rounds >= NEAR
         return (
-            (is_back or (run.lineage.is_commit(fragment, member.versions[fragment]) and rounds > 1))
+            holding.is_as_joined(member, fragment)
+            and member.unmerged_steps(fragment) >= NEAR * run.config.algorithm.sync_every
             and not run.links.is_stale(member, fragment)
             and not (member.finals or member.apart)
         )

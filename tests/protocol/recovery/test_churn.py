@@ -218,7 +218,7 @@ def test_steps_on_older_weights_count_only_if_they_hold_many_more_tokens(stop_s,
     churn.cut_link(1, 150)
     churn.run(stop_s).stop_and_resume(160 - stop_s, 1000)
     syncer = churn.run(210).syncer
-    assert (syncer.core.run.progress > 170) == bool(reanchors(churn)) == is_replaced
+    assert bool(reanchors(churn)) == is_replaced
     kept = [one["theta"] for one in syncer.saves if "replaced" in one["state"]]
     assert len(kept) == len(churn.said(["kept as the checkpoint"])) == is_replaced
     first = churn.machines["1000"].own

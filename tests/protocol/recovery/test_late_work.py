@@ -72,7 +72,7 @@ def test_a_round_that_has_asked_its_old_connection_takes_it():
     fleet = LinkFleet(specs, algorithm=algorithm)
     fleet.advance(1.5)
     fleet.cut("1", math.inf, silent=True)
-    fleet.advance(0.9)
+    fleet.advance(1.2)
     number = fleet.core.run.book.next_round
     fleet.current["1"].session = ""  # only the learner gives the connection up
     fleet.current["1"].link.disconnected()
