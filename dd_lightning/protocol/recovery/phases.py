@@ -117,7 +117,7 @@ class Recovery:
             if member.apart or member.counts_at_once or self._passes >= MOST_PASSES:
                 continue
             standing = worth.measure(run, member)
-            if standing.bases and not worth.follows(run, member, standing):
+            if standing.bases and not worth.ends_the_passes(run, member, standing):
                 self._set_apart(member, standing)
 
     def _richer(self, now: float) -> list[Member]:

@@ -110,6 +110,18 @@ def is_short(run: RunState, member: Member, standing: Standing) -> bool:
     return _unmerged(run, member, standing) - missed <= limit(run, member) * 2 / 3
 
 
+def ends_the_passes(run: RunState, member: Member, standing: Standing) -> bool:
+    """Return whether a source that has installed a commit follows again.
+
+    All of its fragments have the same unmerged steps, so a quick link must stay well within the
+    limit. Over a thin one, no pass is that short.
+    """
+    most = limit(run, member)
+    is_thin = most > LIMIT_ROUNDS * round_steps(run)
+    is_soon = is_thin or _unmerged(run, member, standing) <= most / 2
+    return is_soon and follows(run, member, standing)
+
+
 def is_whole(run: RunState, member: Member, standing: Standing) -> bool:
     """Return whether the learner's fragments are of about one step.
 

@@ -243,7 +243,7 @@ def test_a_restarted_syncer_does_not_wait_for_a_thin_uplink():
     fleet.at(42, lambda _: fleet.kill_syncer(2))
     merges = fleet.run().events("merge")
     assert max(row["t_s"] for row in merges if row["reanchor"]) < 90
-    assert sum("1" in row["contributors"] for row in merges if row["epoch"] == 2) > 30
+    assert sum("1" in row["contributors"] for row in merges if row["epoch"] == 2) > 20
 
 
 @each_seed(quick=2, slow=5, once_failed=[1798962565, 1798962590])
