@@ -266,3 +266,6 @@ class FollowingSession:
         else:
             assert self._inner is not None  # ordered from `exchange` on
             self._inner.follow(order, self.copies)
+
+
+Session = LearnerSession | FollowingSession

@@ -33,10 +33,10 @@ from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.slots import ask_slot
 from dd_lightning.learner.data.watched import has_indices
 from dd_lightning.learner.exchange import saved_weights
-from dd_lightning.learner.exchange.joining import Session
 from dd_lightning.learner.exchange.meaning import with_datamodule
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import Group
+from dd_lightning.learner.group_session import Session
 from dd_lightning.learner.guesses.code import home_of
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.lightning import (

@@ -44,11 +44,12 @@ from dd_lightning.learner.data.slots import as_on_rank_zero
 from dd_lightning.learner.exchange import saved_weights
 from dd_lightning.learner.exchange.compiling import compile_codecs
 from dd_lightning.learner.exchange.first_download import load_weights, origin_of_weights
-from dd_lightning.learner.exchange.joining import Joining, Session
+from dd_lightning.learner.exchange.joining import Joining
 from dd_lightning.learner.exchange.last_download import LastDownload
 from dd_lightning.learner.exchange.logged import LoggedValues
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import Group
+from dd_lightning.learner.group_session import Session
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
 from dd_lightning.learner.optimizers import members_of, share_muon
 from dd_lightning.learner.options import Options

@@ -143,7 +143,7 @@ def test_a_learner_that_nobody_planned_joins_and_shares_data() -> None:
         (0, 2, 0),
         (1, 2, 0),
     ]
-    assert "learner 3 was not planned" in driven.warnings[-1].text
+    assert "learner 3 was added" in driven.events("note")[-1]["text"]
 
 
 @pytest.mark.parametrize("epoch", [2, 7])

@@ -29,8 +29,8 @@ from dd_lightning.learner.clock.given_options import compare_options
 from dd_lightning.learner.clock.rates import StepRates
 from dd_lightning.learner.clock.schedulers import Schedule, WatchedSchedule
 from dd_lightning.learner.clock.schedules import Schedules
-from dd_lightning.learner.exchange.joining import Session
 from dd_lightning.learner.group import Group
+from dd_lightning.learner.group_session import Session
 from dd_lightning.learner.optimizers import has_finite_state, reset_state
 from dd_lightning.protocol.messages import BY_ITSELF, BY_STEPS, Message, Remark
 

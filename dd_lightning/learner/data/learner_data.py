@@ -21,8 +21,8 @@ from dd_lightning.learner.data.position import DataPosition, Restart
 from dd_lightning.learner.data.randomness import RandomStreams
 from dd_lightning.learner.data.report import DataReport
 from dd_lightning.learner.data.sharding import DataSlot, is_shard
-from dd_lightning.learner.exchange.joining import Session
 from dd_lightning.learner.group import Group
+from dd_lightning.learner.group_session import Session
 from dd_lightning.learner.loaders import length_of, parts_of
 from dd_lightning.protocol.data.hands import Deck
 from dd_lightning.protocol.data.leases import Draw

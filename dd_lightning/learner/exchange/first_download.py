@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 from dd_lightning.learner.checks.first_weights import replacement_remark, sample_weights
 from dd_lightning.learner.checks.guard import guarded
-from dd_lightning.learner.exchange.joining import Session
+from dd_lightning.learner.group_session import Session
 from dd_lightning.protocol.messages import Remark, Welcome
 
 SUBJECT = "the first weights"

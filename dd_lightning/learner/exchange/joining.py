@@ -25,7 +25,7 @@ from dd_lightning.learner.errors import CheckpointRefused
 from dd_lightning.learner.exchange import saved_weights
 from dd_lightning.learner.exchange.meaning import meaning_of, tokenizer_of
 from dd_lightning.learner.group import Group
-from dd_lightning.learner.group_session import FollowingSession, LeadingSession
+from dd_lightning.learner.group_session import FollowingSession, LeadingSession, Session
 from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.values import GroupValues, ModelValues
 from dd_lightning.protocol.accounts import in_batches
@@ -39,8 +39,6 @@ from dd_lightning.protocol.model.model_files import FilesLink
 from dd_lightning.scheduler import RUN_CONFIG
 from dd_lightning.settings.masking import mask
 from dd_lightning.version import __version__
-
-Session = LearnerSession | FollowingSession
 
 
 @dataclass(slots=True)

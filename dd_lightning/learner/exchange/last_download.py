@@ -9,8 +9,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from dd_lightning.learner.announcement import tell
-from dd_lightning.learner.exchange.joining import Session
 from dd_lightning.learner.group import Group
+from dd_lightning.learner.group_session import Session
 from dd_lightning.learner.options import Identity
 from dd_lightning.learner.session import LearnerSession
 

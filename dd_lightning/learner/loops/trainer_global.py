@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor
 
 from dd_lightning.errors import some_names
-from dd_lightning.learner.exchange.joining import Session
+from dd_lightning.learner.group_session import Session
 
 log = logging.getLogger(__name__)
 PREFIX = "global/"

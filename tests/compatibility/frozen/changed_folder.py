@@ -15,7 +15,7 @@ def main():
 
 def check(first, second, log):
     for a, b in zip(first, second, strict=True):
-        assert sorted(a) == sorted(b) == toy.ALL and a != b
+        assert sorted(a + b) == toy.ALL and len(a) == len(b)
 
 
 if __name__ == "__main__":

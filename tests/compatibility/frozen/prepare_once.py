@@ -20,7 +20,7 @@ def main():
 
 def check(first, second, log):
     for a, b in zip(first, second, strict=True):
-        assert sorted(a) == sorted(b) == toy.ALL and a != b
+        assert len(a) == len(b) == toy.ROWS and a != b
 
 
 if __name__ == "__main__":

@@ -23,7 +23,8 @@ def main():
     pl.seed_everything(0)
     toy.trainer().fit(module := Module())
     toy.meet()
-    return sorted(module.net.seen)
+    assert set(module.net.seen) <= set(module.trained)
+    return sorted(module.trained)
 
 
 def check(first, second, log):
