@@ -62,7 +62,7 @@ TEXT = {"task.data.source": "folder", "task.data.path": "new", "task.data.batch_
 TEXT |= {"task.data.num_workers": 1}
 STREAM = {"task.data.train": "7.jsonl", "task.data.validation": "8.jsonl"}
 STREAM |= {"task.data.text_field": "body", "task.data.batch_size": 3, "task.data.num_workers": 1}
-STREAM |= {"task.data.encoding": "cp1252"}
+STREAM |= {"task.data.encoding": "cp1252", "task.data.sequence_length": 8}
 MIXED_IN = {"task.data.text": "7.jsonl"}
 TRAINER = {"trainer.gradient_clip_val": 0.25, "trainer.accumulate_grad_batches": 2}
 MODULE = {"task.module.lr": 0.5, "task.module.learning_rate": 0.25, "task.module.weight_decay": 0.1}
@@ -89,8 +89,9 @@ def test_every_accepted_setting_has_a_case():
     of_syncer = (GROUP, MAX_STEPS, *OF_SYNCER)
     changeable = [key for key in keys_with(May.RESUME) if not is_below(key, of_syncer)]
     others = [key for key in changeable if not any(is_below(one, [key]) for one in cases)]
-    # test_takeover.py uses the first, and the evaluator reads the others from config.yaml.
-    assert [key for key in others if not key.startswith("evaluate.")] == ["launcher.recovery_key"]
+    # test_takeover.py and test_phases.py use these, and the evaluator reads its own from the run.
+    elsewhere = ["launcher.recovery_key", "phases"]
+    assert [key for key in others if not key.startswith("evaluate.")] == elsewhere
     refused = {*OF_A_PLAN, "ssh"}
     assert {*Site.__struct_fields__} - refused <= {*of_a_site, *OVERRIDABLE}
 
@@ -213,7 +214,7 @@ def test_streamed_data(run, way, running, caplog):
     file = write_run(run, ["a"], "task=causal_lm", *PROBE, *typed(old))["a"]
     read = len(torch.cat(trained(run, file.settings).batches))
     module = trained(run, changed(run, file, way, STREAM))
-    assert words_in(torch.cat(module.batches)) == {7} and len(module.batches[0]) == 3
+    assert words_in(torch.cat(module.batches)) == {7} and module.batches[0].shape == (3, 8)
     assert module.trainer.train_dataloader.num_workers == 1
     assert f"starts at {read // 3} batches" in caplog.text
     assert words_in(next(iter(module.trainer.datamodule.val_dataloader()))["input_ids"]) == {8}
