@@ -283,8 +283,7 @@ class ShardDataModule(pl.LightningDataModule):
             if stored.get(name) != ours.get(name)
         ]:
             log.warning(
-                "the data has changed since the checkpoint (%s). A learner goes on in the new data "
-                "at the number of samples that it has read so far; a plain Trainer starts anew",
+                "the data has changed since the checkpoint (%s), so its position is not used",
                 "; ".join(different),
             )
             return

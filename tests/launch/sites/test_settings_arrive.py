@@ -189,15 +189,15 @@ def test_prepared_data_the_trainer_and_an_own_module(run, way, running, caplog):
     shards = build_data(resolved(*small, "task.data.source=folder", "task.data.path=old"))
     old = {"task.data.source": "shards", "task.data.path": shards.data.prepare()}
     file = write_run(run, ["a"], *small, *typed(old))["a"]
-    read = len(torch.cat(trained(run, file.settings).batches))
+    trained(run, file.settings)
     values = changed(run, file, way, TEXT | TRAINER | MODULE)
     module = trained(run, values)
     assert all(b"new" in bytes(one.tolist()) for one in torch.cat(module.batches))
     whole = torch.cat(
         [one["input_ids"] for one in islice(build_data(values).train_dataloader(), 30)]
     )
-    assert module.batches[0].equal(whole[read : read + 3])
-    assert "goes on in the new data at the number of samples that it has read" in caplog.text
+    assert module.batches[0].equal(whole[:3])
+    assert "the data has changed since the checkpoint" in caplog.text
     assert module.trainer.train_dataloader.num_workers == 1
     assert module.trainer.global_step == 6 + 3 and module.norm == pytest.approx(0.25)
     groups = module.trainer.optimizers[0].param_groups
@@ -207,16 +207,15 @@ def test_prepared_data_the_trainer_and_an_own_module(run, way, running, caplog):
 
 
 @ALL_WAYS
-def test_streamed_data(run, way, running, caplog):
+def test_streamed_data(run, way, running):
     for word, field in ((6, "text"), (7, "body"), (8, "body")):
         write_texts(run.parent / f"{word}.jsonl", [f"{word} " * 20] * 50, field)
     old = {"task.data.train": "6.jsonl"}
     file = write_run(run, ["a"], "task=causal_lm", *PROBE, *typed(old))["a"]
-    read = len(torch.cat(trained(run, file.settings).batches))
+    trained(run, file.settings)
     module = trained(run, changed(run, file, way, STREAM))
     assert words_in(torch.cat(module.batches)) == {7} and module.batches[0].shape == (3, 8)
     assert module.trainer.train_dataloader.num_workers == 1
-    assert f"starts at {read // 3} batches" in caplog.text
     assert words_in(next(iter(module.trainer.datamodule.val_dataloader()))["input_ids"]) == {8}
 
 
