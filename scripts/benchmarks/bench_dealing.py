@@ -70,11 +70,11 @@ def deal(learners: int, deck: Deck, step_s: float) -> tuple[float, float, int]:
             draw.settle()
             holding = draw.due(tick * step_s, 0.1)
             header = None if holding is None else encode(holding)
-            before = time.perf_counter()
+            before = time.process_time()
             dealer.heard(slot, {deck.name: draw.hand.trained})
             if header is not None and isinstance(message := decode_at_syncer(header), Holding):
                 dealer.lease(run.members[slot], message, None, 0.0)
-            dealer_s += time.perf_counter() - before
+            dealer_s += time.process_time() - before
             if leases:
                 draw.take(leases.pop()[1])
     learner_s = time.process_time() - began - dealer_s
