@@ -212,9 +212,9 @@ class Pass:
                     source.member.apart.rests_until_s = now + run.config.timeouts.recovery_s
         if not self._waiting:
             return True
-        if not self.done:
+        best = max((self._model_of(source).worth for source in self.done), default=0)
+        if not self.done or (best <= run.lineage.worth and not self.is_committed):
             return False
-        best = max(self._model_of(source).worth for source in self.done)
         if any(worth.is_richer(run, s.member, self._model_of(s), best) for s in self._waiting):
             return False
         if self._grace_ends_s == math.inf:

@@ -284,6 +284,9 @@ class Recovery:
         if not current.choose():
             self._replacement.cancel()
             self.abandon()
+            for source in current.sources.values():  # or the same pass would begin again at once
+                if (standing := source.member.apart) and source.frozen:
+                    standing.rests_until_s = now + run.config.timeouts.round
         elif not current.is_judged:
             current.judge()
         elif not current.replaces_merged_work or self._replacement.is_kept(current, now):

@@ -114,11 +114,13 @@ def ends_the_passes(run: RunState, member: Member, standing: Standing) -> bool:
     """Return whether a source that has installed a commit follows again.
 
     All of its fragments have the same unmerged steps, so a quick link must stay well within the
-    limit. Over a thin one, no pass is that short.
+    limit. Over a thin one no pass is that short, but the last merge would not wait for its steps.
     """
     most = limit(run, member)
-    is_thin = most > LIMIT_ROUNDS * round_steps(run)
-    is_soon = is_thin or _unmerged(run, member, standing) <= most / 2
+    if most > LIMIT_ROUNDS * round_steps(run):
+        is_soon = not (member.finals and any(standing.own))
+    else:
+        is_soon = _unmerged(run, member, standing) <= most / 2
     return is_soon and follows(run, member, standing)
 
 
