@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from dd_lightning.protocol.accounts import DataPositions
-from dd_lightning.protocol.bandwidth.links import LinkedRun
+from dd_lightning.protocol.bandwidth.links import Links
 from dd_lightning.protocol.clock.sizes import SizedRun, Sizes
 from dd_lightning.protocol.members import Member, Standing
 from dd_lightning.protocol.messages import BY_STEPS, Join
@@ -48,12 +48,13 @@ DATA_MAY_REPEAT = (
 )
 
 
-class RecoveringRun(SizedRun, LinkedRun, Protocol):
+class RecoveringRun(SizedRun, Protocol):
     """What `Shortfalls` uses of the `RunState` that holds it."""
 
     epoch: int
     initialized: bool
     lineage: Lineage
+    links: Links
     positions: DataPositions
     recovery: RecoveryState
     sizes: Sizes
