@@ -604,7 +604,7 @@ class Admission:
         if member.join.step + member.join.start_step < self.run.first_step:
             return False
         allowed = self.run.start.weights_from
-        return not allowed or member.join.state_from in allowed
+        return not allowed or member.join.weights_from in allowed
 
     def _hands_in_initial(self, learner: str | None) -> bool:
         return not self.run.initialized and self.run.first_weights.learner == learner

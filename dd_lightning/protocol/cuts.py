@@ -289,7 +289,7 @@ class Cuts(SyncerPlugin):
             return f"somebody else has asked for c{self.number} meanwhile; ask again"
         if self._core.ending.decided is not None or run.in_state(FINISHING):
             return "the run is ending, and its last checkpoint holds everything"
-        if not run.initialized or not run.started:
+        if not run.initialized or not (run.started or run.recovery.is_under_way):
             return "its rounds have not started yet"
         if not run.live:
             return "no learner is there"

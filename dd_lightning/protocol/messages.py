@@ -269,6 +269,11 @@ class Join(Message):
         return self.contents[fragment] if is_stated and self.versions[fragment] == version else None
 
     @property
+    def weights_from(self) -> str:
+        """Where its weights come from. `state_from` may tell only of its inner optimizer."""
+        return "self" if self.continues else self.state_from
+
+    @property
     def continued_at(self) -> int:
         """The step of a training outside the run that this process continues; else 0."""
         return 0 if self.step or self.generation or self.run_id else max(0, self.start_step)

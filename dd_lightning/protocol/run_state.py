@@ -380,7 +380,7 @@ class Start:
     began_ms: int = 0
     has_mirror: bool = False
     rebuilt_ms: int = 0  # when the run was rebuilt from its learners; 0: never
-    weights_from: tuple[str, ...] = ()  # `Join.state_from` of those who may give version 0; (): any
+    weights_from: tuple[str, ...] = ()  # `Join.weights_from` of who may give version 0; (): any
     slots: Mapping[str, int] = field(default_factory=dict)  # in the event log, by learner
 
 

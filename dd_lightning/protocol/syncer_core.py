@@ -269,7 +269,8 @@ class SyncerCore:
             for p in range(len(run.versions)):
                 if not holding.is_withheld(member, p):
                     self.rounds.downloads.require(member, p)
-        self.checkpoints.request()
+        if not run.start.weights_from:  # else only the commit tells how much training they hold
+            self.checkpoints.request()
         self.settle(now)
 
     def merged(self, merge: Merge, result: MergeResult, now: float) -> None:

@@ -29,7 +29,7 @@ from dd_lightning.transport.syncer_channel import SyncerChannel
 
 log = logging.getLogger(__name__)
 POLL_S = 0.25
-# Values of `Join.state_from`.
+# Values of `Join.weights_from`.
 LIVING = "self"
 RESTARTED = "checkpoint"
 WAITING = "the syncer has no checkpoint, and waits for a learner that holds the run's weights"
@@ -72,7 +72,7 @@ def ask_learners(settings: SyncerSettings, announce: Callable[[str], None]) -> S
         config=msgspec.structs.replace(config, run_id=join.run_id or config.run_id),
         given=given,
         least_epoch=max(settings.least_epoch, join.epoch + 1),
-        weights_from=(LIVING,) if join.state_from == LIVING else (LIVING, RESTARTED),
+        weights_from=(LIVING,) if join.weights_from == LIVING else (LIVING, RESTARTED),
     )
 
 
@@ -87,9 +87,9 @@ def _best_join(channel: SyncerChannel, config: SyncerConfig) -> Join:
     while time.monotonic() < until_s:
         for join in _joins(channel):
             is_of_run = not config.run_id or join.run_id in ("", config.run_id)
-            if is_of_run and join.state_from == LIVING and join.epoch + 1 < MOST_EPOCHS:
+            if is_of_run and join.weights_from == LIVING and join.epoch + 1 < MOST_EPOCHS:
                 return join
-            if is_of_run and join.state_from == RESTARTED and best is None:
+            if is_of_run and join.weights_from == RESTARTED and best is None:
                 best = msgspec.structs.replace(join, epoch=0)
                 until_s = time.monotonic() + config.timeouts.rejoin
     if best is None:

@@ -228,7 +228,12 @@ class Recovery:
         """Take the next steps after an event."""
         run = self.run
         state = run.recovery
-        if not run.initialized or (state.phase == MERGING and not any(m.apart for m in run.live)):
+        if not run.initialized:
+            if run.start.weights_from and run.layout:
+                self._richer(now)
+                self._follow_weights()
+            return
+        if state.phase == MERGING and not any(member.apart for member in run.live):
             return
         if state.phase == RETURNING and self.current and self.current.is_over(now):
             self.current = None

@@ -272,6 +272,16 @@ def test_living_learners_rebuild_a_part_whose_folder_is_lost(index):
     assert min(churn.run().check().syncer.worth) > 0.75 * 140 and not churn.said(SAYS_LOSS)
 
 
+def test_a_run_that_is_rebuilt_from_its_learners_keeps_their_step_and_saves_under_it():
+    churn = Churn([0.3, 0.3], steps=200).run(100)
+    churn.lose_folder(0, 5)
+    positions = [churn.run(at_s).sites[0].life.position for at_s in range(100, 190)]
+    assert min(positions) > positions[0] - churn.sync_every
+    first = churn.run().check().syncer.saves[0]
+    held = min(weights.sum().item() for weights in first["theta"])
+    assert 80 < held <= first["state"]["progress"]
+
+
 def test_a_run_of_a_large_model_waits_for_machines_that_all_sleep():
     churn = Churn([GOOD], steps=60, parameters=8 * 10**9).run(20)
     assert churn.said(["timeouts.resume"])
