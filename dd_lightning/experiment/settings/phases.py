@@ -24,6 +24,7 @@ FILES = tuple(f"task.data.{key}" for key in ("train", "text", "path", "source"))
 BATCH_SIZE = "task.data.batch_size"
 SEQUENCE_LENGTH = "task.data.sequence_length"
 ACCUMULATION = "trainer.accumulate_grad_batches"
+OF_BATCH = (BATCH_SIZE, SEQUENCE_LENGTH, ACCUMULATION)
 OF_DATA = (*FILES, BATCH_SIZE, SEQUENCE_LENGTH)
 OF_SCHEDULE = tuple(
     f"task.module.optimizer.{key}"
@@ -122,7 +123,7 @@ def planned_steps(tokens: int, values: Mapping[str, Any], earlier: list[Phase]) 
     ranks = values["learners"] * values["learner"]["devices"]
     for end in (*(phase.step for phase in earlier), math.inf):
         now = with_changes(values, changes_at(earlier, step))
-        sizes = (value_at(now, key) or 1 for key in (BATCH_SIZE, SEQUENCE_LENGTH, ACCUMULATION))
+        sizes = (value_at(now, key) or 1 for key in OF_BATCH)
         step_tokens = ranks * math.prod(sizes)
         if tokens <= (end - step) * step_tokens:
             break

@@ -16,7 +16,12 @@ from torch.utils.data import DataLoader
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.experiment.settings.experiment import Experiment
-from dd_lightning.experiment.settings.phases import has_planned_tokens, phases_of, planned_steps
+from dd_lightning.experiment.settings.phases import (
+    OF_BATCH,
+    has_planned_tokens,
+    phases_of,
+    planned_steps,
+)
 from dd_lightning.experiment.training.task import (
     build_module,
     check_task,
@@ -26,6 +31,7 @@ from dd_lightning.experiment.training.task import (
 from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.tar_shards import is_pipeline
 from dd_lightning.own_trainer import own_trainer
+from dd_lightning.settings.nested import value_at
 from dd_lightning.settings.reading import read_struct
 
 
@@ -80,8 +86,18 @@ def length_by_size(values: Mapping[str, Any]) -> tuple[int, int]:
         raise refuse("tokens_per_parameter", ratio, allowed, "Give budget.tokens.")
     tokens = math.ceil(ratio * parameters)
     if has_planned_tokens(values):
+        _check_batch_phases(values)
         steps = planned_steps(tokens, values, phases_of(values))
     return tokens, steps
+
+
+def _check_batch_phases(values: Mapping[str, Any]) -> None:
+    """Refuse a new batch at a step. The budget's steps are equal shares, not its batches."""
+    for phase in phases_of(values):
+        key = f"phases.{phase.name}.at_step"
+        if value_at(values, key) and phase.changes.keys() & OF_BATCH:
+            allowed = "at_tokens instead, since tokens_per_parameter counts a run in tokens"
+            raise refuse(key, phase.step, allowed)
 
 
 def _uncountable(reason: str) -> Exception:

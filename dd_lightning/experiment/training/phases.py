@@ -50,6 +50,8 @@ class Phases(pl.Callback):
         self._changes: dict[str, Any] = {}
         self._rate_ratio = 1.0  # by which the rates of a user's own optimizer are multiplied
         self._unscaled: dict[Optimizer, list[Any]] = {}  # its own rates, while they are multiplied
+        self._step: int | None = None  # the `global_step` whose batches are being counted
+        self._batches_left = 0  # until that step is made
 
     def setup(self, trainer: pl.Trainer, pl_module: Any, stage: str) -> None:
         if hasattr(pl_module, "optimizer_config"):  # The built-in schedule follows the phases.
@@ -64,9 +66,20 @@ class Phases(pl.Callback):
     def on_train_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         for optimizer in trainer.optimizers:
             optimizer.register_step_post_hook(lambda stepped, *_: self._unscale(stepped))
+        if any(ACCUMULATION in phase.changes for phase in self._phases):
+            # Lightning counts from the epoch's start, which would cut a phase's first step short.
+            loop: Any = trainer.fit_loop.epoch_loop
+            loop._accumulated_batches_reached = lambda: self._batches_left <= 0
         self._follow(trainer)
 
     def on_train_batch_start(self, trainer: pl.Trainer, *_: Any, **__: Any) -> None:
+        if trainer.global_step != self._step:
+            self._step = trainer.global_step
+            self._batches_left = trainer.accumulate_grad_batches
+        self._batches_left -= 1
+        self._scale(trainer)
+
+    def _scale(self, trainer: pl.Trainer) -> None:
         """Multiply the rates only until the step, so schedulers and checkpoints never see it."""
         for optimizer in trainer.optimizers if self._rate_ratio != 1 else ():
             self._unscaled[optimizer] = [group["lr"] for group in optimizer.param_groups]

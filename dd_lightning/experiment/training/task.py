@@ -34,7 +34,7 @@ from dd_lightning.experiment.settings.phases import (
     phases_of,
     with_changes,
 )
-from dd_lightning.experiment.settings.task import at_home, is_streamed
+from dd_lightning.experiment.settings.task import OPTIMIZER, at_home, is_streamed
 from dd_lightning.experiment.training.early import (
     AFTER_STDIN,
     FROZEN,
@@ -211,7 +211,9 @@ def _check_later_data(values: Mapping[str, Any], module: Any, first: Any) -> Non
 def _check_rates(values: Mapping[str, Any], module: Any, changes: Mapping[str, Any]) -> None:
     rates = {key: value for key, value in changes.items() if key.startswith("task.module.")}
     if rates and hasattr(module, "optimizer_config"):
-        build_module(values)
+        fields = value_at(values, OPTIMIZER) or {}
+        given = {name: value for name, value in fields.items() if value is not None}
+        build_module(with_changes(values, {OPTIMIZER: given}))  # A phase's null is the default.
         return
     for key, value in rates.items():
         if key not in RATES:

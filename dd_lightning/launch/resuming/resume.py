@@ -34,7 +34,7 @@ from dd_lightning.launch.resuming.resumed_changes import (
     record,
     with_kept_ranks,
 )
-from dd_lightning.launch.resuming.resumed_phases import with_phase
+from dd_lightning.launch.resuming.resumed_phases import overruled, with_phase
 from dd_lightning.launch.resuming.takeover import follow_mirror
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output
@@ -68,7 +68,8 @@ def resume_run(folder: Path, given: Mapping[str, Any], overrides: Sequence[str])
     mask_output(values)
     refuse_unknown(overrides, given, values)
     refuse_misleading(overrides, given, values)
-    for sentence in without_effect(overrides, given, values):
+    ignored = without_effect(overrides, given, values)
+    for sentence in (*ignored, *overruled(folder, values, given_changes)):
         print(f"warning: {sentence}", file=sys.stderr, flush=True)
     settings = check_settings(values)
     check_study(settings.values)

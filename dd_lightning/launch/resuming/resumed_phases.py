@@ -7,7 +7,7 @@ behind. The phase `start` has those that they replaced. So `config.yaml` repeats
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.phases import (
     KEYS,
     PHASES,
+    begun_by,
     changes_at,
     follows_tokens,
     phases_of,
@@ -77,6 +78,22 @@ def with_phase(folder: Path, stored: Mapping[str, Any], given: Mapping[str, Any]
     if "task" not in phases[start] and "trainer" not in phases[start]:
         del phases[start]
     return changes | ({PHASES: phases} if phases != (stored.get(PHASES) or {}) else {})
+
+
+def overruled(folder: Path, values: Mapping[str, Any], given: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a sentence for each given setting whose value a phase has replaced by now.
+
+    Such a setting is no change, because a resume may repeat the run's first command.
+    """
+    step = next((saved.step for saved in read_history(folder / "syncer")), 0)
+    latest = {key: phase for phase in begun_by(phases_of(values), step) for key in phase.changes}
+    for key, phase in latest.items():
+        is_given = any(is_below(own, [key]) for own in given)
+        if is_given and phase.changes[key] != value_at(values, key):
+            yield (
+                f"{PHASES}.{phase.name} has changed {key}, and still holds. To go back, add "
+                f"{PHASES}.NAME.at_step={step} {PHASES}.NAME.{key}=VALUE"
+            )
 
 
 def _made_by_resumes(phases: Mapping[str, Any]) -> dict[str, Any]:

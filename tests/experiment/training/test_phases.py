@@ -91,13 +91,41 @@ def test_a_resume_trains_as_the_configured_phase_and_its_config_repeats_it(tmp_p
     assert recipe(SEEN) == configured
 
 
-def test_a_short_cool_down_begins_at_the_rate_that_the_run_had():
+def test_a_short_cool_down_begins_at_the_rate_that_the_run_had_and_can_be_repeated(tmp_path):
     trunk = recipe(train("trunk", "checkpoint.keep_at_steps=[16]"))
     assert main(["rollback", "trunk", "--to-step", "16", "--into", "branch"]) == 0
     wsd = ("task.module.optimizer.schedule=wsd", "task.module.optimizer.decay_share=0.2")
     branch = recipe(train("branch", "launcher.resume=last", "trainer.max_steps=20", *wsd))
     rates = [rate for rate, *_ in branch.values()]
     assert rates == pytest.approx(trunk[16][0] * np.linspace(1, 0.1, 5)[:-1])
+
+    SEEN.clear()
+    stored = ["--config-path", str(tmp_path / "branch"), "--config-name", "config"]
+    main(["launch", *stored, "hydra.run.dir=again"])
+    assert recipe(SEEN) == {step: trunk[step] for step in range(16)} | branch
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "data_parallel"])
+def test_the_first_step_of_a_phase_accumulates_all_its_batches(tmp_path, algorithm):
+    changes = phase("at_step=5", "trainer.accumulate_grad_batches=3")
+    changes += ["phases.last.at_step=8", "phases.last.trainer.accumulate_grad_batches=4"]
+    constant_task.simulate(tmp_path, f"algorithm={algorithm}", "trainer.max_steps=12", *changes)
+    batches = Counter(step for step, *_ in constant_task.STEPS)
+    assert [batches[step] / 2 for step in range(12)] == [1] * 5 + [3] * 3 + [4] * 4
+
+
+def test_a_resume_says_that_a_phase_overrules_a_repeated_setting(tmp_path, capsys):
+    constant_task.simulate(tmp_path, "trainer.max_steps=8", *phase("at_step=4", "task.data.path=1"))
+    words = "launcher.resume=last trainer.max_steps=12 task.data.path=0 task.data.batch_size=4"
+    constant_task.simulate(tmp_path, *words.split())
+    assert {batch[0].item() for *_, batch in constant_task.STEPS} == {1.0}
+    said = capsys.readouterr().err
+    assert "phases.anneal has changed task.data.path" in said and "task.data.batch_size" not in said
+
+
+def test_tokens_per_parameter_needs_a_new_batch_to_begin_at_tokens():
+    with pytest.raises(SettingError, match=r"phases\.anneal\.at_step.*at_tokens"):
+        train("run", "tokens_per_parameter=0.02", *phase("at_step=4", "task.data.batch_size=8"))
 
 
 @pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before")
