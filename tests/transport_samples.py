@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from msgspec.structs import asdict
+
 from dd_lightning.protocol.data.hands import Deck
 from dd_lightning.protocol.header_bytes import checksum
 from dd_lightning.protocol.messages import (
@@ -33,10 +35,12 @@ from dd_lightning.protocol.messages import (
     FirstBatches,
     Fragment,
     FragmentWanted,
+    Freeze,
     Goodbye,
     Holding,
     Initial,
     Inner,
+    Installed,
     Join,
     Lease,
     Message,
@@ -53,6 +57,8 @@ from dd_lightning.protocol.messages import (
     RoomUpTo,
     SendInitial,
     SlotGiven,
+    SnapshotPart,
+    Staged,
     StateChunk,
     StateComing,
     StateFailed,
@@ -122,6 +128,13 @@ def from_learner(data: bytes) -> list[tuple[Message, bytes | None]]:
         (Initial(fragment=0, payload=describe(data), **generation), data),
         (Progress(step=1, odometer=2, losses=(0.5,), **generation), None),
         (contribution(data), data),
+        (SnapshotPart(**asdict(contribution(data))), data),
+        (
+            Installed(
+                1, 2, step=4, odometer=9, versions=((1, 2),), contents=(None,), kept_tokens=0
+            ),
+            None,
+        ),
         (Contributed(epoch=1, round=1, fragment=0, times=1, **generation), b""),
         (Nothing(epoch=1, round=1, fragment=0, odometer=1, **generation), None),
         (Received(fragment=0, version=(1, 1), **generation), None),
@@ -189,6 +202,11 @@ def from_syncer(data: bytes) -> list[tuple[Message, bytes | None]]:
         (Rejoin(**generation), None),
         (SendInitial(fragments=(0, 2), **generation), None),
         (fragment(data), data),
+        (Staged(**asdict(fragment(data)), order=2), data),
+        (
+            Freeze(1, epoch=1, order=2, first_round=3, merged_upto=(None,), bits=4, missing={0: 0}),
+            None,
+        ),
         (Pull(epoch=1, round=1, fragment=0, base=(1, 1), merged_upto=None, **generation), None),
         (Verdict(epoch=1, round=1, fragment=0, reason="late", **generation), None),
         (Closed(fragment=0, round=(1, 1), **generation), None),

@@ -14,6 +14,7 @@ from dd_lightning.protocol.config import FIXED
 from dd_lightning.protocol.data.slots import DataSlots
 from dd_lightning.protocol.delivery.first_upload import FirstUpload
 from dd_lightning.protocol.layout import Layout, build_layout
+from dd_lightning.protocol.lineage import NEAR
 from dd_lightning.protocol.members import FINISHING, GONE, LOST, FragmentOffers, Member
 from dd_lightning.protocol.messages import (
     PROTOCOL_VERSION,
@@ -23,7 +24,6 @@ from dd_lightning.protocol.messages import (
     SendInitial,
     Welcome,
 )
-from dd_lightning.protocol.recovery.lineage import NEAR
 from dd_lightning.protocol.room import needs_places_ahead
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RefusalRows, RunState

@@ -22,6 +22,7 @@ from torch import Tensor
 
 from dd_lightning.protocol.bandwidth.link_plan import PROMPT_SHARE, full_allowance
 from dd_lightning.protocol.config import AUTO, LATE_SHARE, AlgorithmConfig
+from dd_lightning.protocol.lineage import OUTDATED
 from dd_lightning.protocol.messages import (
     HELD,
     Applied,
@@ -43,7 +44,6 @@ from dd_lightning.protocol.messages import (
     Version,
     Welcome,
 )
-from dd_lightning.protocol.recovery.lineage import OUTDATED
 from dd_lightning.protocol.recovery.whole_model import WholeModel
 from dd_lightning.protocol.safeguards.guard import DEFERRED
 

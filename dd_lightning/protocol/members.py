@@ -121,7 +121,7 @@ class Pace:
 
 @dataclass(slots=True)
 class Standing:
-    """A learner's whole model, as `recovery/worth.py` compares it. Without `bases` it has none.
+    """A learner's whole model, as `worth.py` compares it. Without `bases` it has none.
 
     Attributes:
         account: by whose odometer the model grows; None for a snapshot.

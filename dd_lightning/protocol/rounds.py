@@ -27,6 +27,7 @@ from dd_lightning.protocol.defaults.merge_choice import MergeChoice
 from dd_lightning.protocol.delivery.downloads import Downloads
 from dd_lightning.protocol.delivery.kept_versions import KeptVersions
 from dd_lightning.protocol.delivery.offers import Offers
+from dd_lightning.protocol.lineage import OUTDATED
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.merges.lost_work import LostWork
 from dd_lightning.protocol.merges.round_rows import record_contribution
@@ -39,7 +40,6 @@ from dd_lightning.protocol.messages import (
     RoundKey,
     Verdict,
 )
-from dd_lightning.protocol.recovery.lineage import OUTDATED
 from dd_lightning.protocol.room import Room
 from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
 from dd_lightning.protocol.safeguards.guard import FAULTS

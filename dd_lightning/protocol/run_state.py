@@ -30,6 +30,7 @@ from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.data.dealer import Dealer
 from dd_lightning.protocol.layout import Layout, first_transfer_s, whole_state_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
+from dd_lightning.protocol.lineage import Lineage
 from dd_lightning.protocol.members import (
     FINISHING,
     JOINING,
@@ -49,7 +50,6 @@ from dd_lightning.protocol.messages import (
 )
 from dd_lightning.protocol.model.meaning import Meaning
 from dd_lightning.protocol.pacing import Pacer
-from dd_lightning.protocol.recovery.lineage import Lineage
 from dd_lightning.protocol.recovery.shortfalls import Shortfalls
 from dd_lightning.protocol.run_parts import (
     Arrivals,

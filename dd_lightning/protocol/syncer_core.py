@@ -25,6 +25,7 @@ from dd_lightning.protocol.delivery.first_download import FirstDownload
 from dd_lightning.protocol.delivery.last_download import LastDownloads
 from dd_lightning.protocol.ending import RunEnding
 from dd_lightning.protocol.layout import first_fragment_wait_s, first_transfer_s, restored_layout
+from dd_lightning.protocol.lineage import MOST_LAG
 from dd_lightning.protocol.members import FINISHING, GONE, JOINING, LOST, PAUSED, TRAINING, Member
 from dd_lightning.protocol.merges.intake import Intake
 from dd_lightning.protocol.merges.results import Results
@@ -56,7 +57,6 @@ from dd_lightning.protocol.messages import (
 from dd_lightning.protocol.model.fates import FateReport
 from dd_lightning.protocol.model.model_files import FilesCollector
 from dd_lightning.protocol.model.remarks import Remarks
-from dd_lightning.protocol.recovery.lineage import MOST_LAG
 from dd_lightning.protocol.recovery.phases import Recovery
 from dd_lightning.protocol.rounds import PATIENCE, Rounds
 from dd_lightning.protocol.run_state import RunState, Start, SyncerPlugin

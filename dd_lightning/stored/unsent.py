@@ -66,7 +66,7 @@ def _as_one(parts: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
     held = _tables([part["held"] for part in parts], "versions", "pending", "contents")
     return {
         **first,
-        **_tables(parts, "values"),
+        **_tables(parts, "merged", "values"),
         "welcome": json.dumps(welcome),
         "ledger": first["ledger"] | {"epoch": epoch, "fragments": rows},
         "held": first["held"] | held,

@@ -45,8 +45,8 @@ from dd_lightning.protocol.defaults.merge_choice import rule_of
 from dd_lightning.protocol.delivery.downloads import KEPT_CHANGES
 from dd_lightning.protocol.delivery.kept_versions import KEPT_VERSIONS
 from dd_lightning.protocol.layout import Layout, fragments_of
+from dd_lightning.protocol.lineage import MOST_LAG
 from dd_lightning.protocol.messages import Contribution, Extra, Version
-from dd_lightning.protocol.recovery.lineage import MOST_LAG
 from dd_lightning.protocol.safeguards.guard import Guard
 from dd_lightning.stored.checkpoint import FORMAT, STATE_KEY
 from dd_lightning.syncer.candidates import Candidate, screen, size_of

@@ -13,7 +13,7 @@ from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import messages as msg
 from dd_lightning.protocol.bandwidth.link_plan import cost
 from dd_lightning.protocol.delivery.downloads import KEPT_CHANGES
-from dd_lightning.protocol.recovery.lineage import MOST_LAG
+from dd_lightning.protocol.lineage import MOST_LAG
 from dd_lightning.transport.payload import PayloadCodec, encode_values
 from dd_lightning.transport.versions import Published, ReceivedVersions
 from tests.support.fleet_clock import ClockFleet, FollowingLife

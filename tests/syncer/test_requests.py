@@ -9,6 +9,7 @@ from dd_lightning.cli import main
 pytestmark = pytest.mark.unit
 LARGE = "--parameters 8e9 --step-s 4 --steps 40000 learners=4"
 CHECKPOINT_BYTES = 8 * 8e9
+SNAPSHOTS_BYTES = 4 * 4 * 8e9  # of four learners in a recovery
 
 
 @pytest.fixture
@@ -41,12 +42,14 @@ def test_the_memory_covers_the_steady_use_under_each_codec(estimate):
 
 def test_the_disk_holds_what_a_run_of_that_length_keeps(estimate):
     def files(steps):
-        return estimate(f"--steps {steps}")["syncer_job_disk"] / CHECKPOINT_BYTES
+        return (
+            estimate(f"--steps {steps}")["syncer_job_disk"] - SNAPSHOTS_BYTES
+        ) / CHECKPOINT_BYTES
 
     assert files(100) == 2  # the first weights and the last
     assert files(100) < files(40_000) < files(-1)
     assert files(-1) == 3 + 12 + 2  # the newest, the history, the first and the next
-    shared = estimate("--steps 100 syncers=2")["syncer_job_disk"]
+    shared = estimate("--steps 100 syncers=2")["syncer_job_disk"] - SNAPSHOTS_BYTES
     assert shared / CHECKPOINT_BYTES == 2  # the first syncer's folder holds the whole model
 
 

@@ -19,6 +19,7 @@ def nothing_starts(monkeypatch, tmp_path):
         raise AssertionError(f"a process was started: {arguments}")
 
     monkeypatch.setattr(processes.subprocess, "Popen", refuse)
+    monkeypatch.setattr("dd_lightning.launch.commands.launch.with_commit", dict)  # it asks Git
     monkeypatch.chdir(tmp_path)
     yield
     GlobalHydra.instance().clear()
@@ -93,10 +94,10 @@ def test_a_folder_that_holds_a_run_is_not_run_in_again(tmp_path, capsys):
 
 
 @pytest.mark.parametrize("settings", [[], ["mode=simulate"]])
-def test_a_resume_is_not_advised_for_a_simulation(tmp_path, capsys, settings):
+def test_a_resume_is_advised_also_for_a_simulation(tmp_path, capsys, settings):
     (tmp_path / "tape.jsonl").write_text("")
     with pytest.raises(SystemExit):
         main([f"hydra.run.dir={tmp_path}", *settings])
     said = capsys.readouterr().err
     assert "holds a run already" in said
-    assert ("launcher.resume=last" in said) == (not settings)
+    assert "launcher.resume=last" in said

@@ -140,8 +140,8 @@ def test_ranks_go_on_with_their_own_random_states():
 
 
 def test_a_newer_state_is_refused_and_anothers_warned_of():
-    with pytest.raises(ValueError, match=r"version 7.*reads up to 6"):
-        own_checkpoint.take_out({KEY: {"version": 7, "learner": "0"}}, "0")
+    with pytest.raises(ValueError, match=r"version 8.*reads up to 7"):
+        own_checkpoint.take_out({KEY: {"version": 8, "learner": "0"}}, "0")
     foreign = {"version": 1, "learner": "1", "rng": {}, RNG_OF_RANKS: [{}], "step": 3}
     with pytest.warns(UserWarning, match="'1' and is loaded by '0'"):
         found = own_checkpoint.take_out({KEY: foreign}, "0")

@@ -45,7 +45,7 @@ class Harness(pl.Callback):
         from lm_eval.models.huggingface import HFLM
 
         model = HFLM(
-            pl_module.model.eval(),
+            pl_module.model.train(False),
             backend="causal",
             tokenizer=pl_module.tokenizer,
             batch_size=self._batch_size,

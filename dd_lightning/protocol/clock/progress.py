@@ -16,13 +16,13 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from dd_lightning.protocol import worth
 from dd_lightning.protocol.clock.corrections import Corrections
 from dd_lightning.protocol.clock.sizes import Size, reached_by_most, size_of
 from dd_lightning.protocol.clock.speed import RunSpeed, typical_step_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
 from dd_lightning.protocol.messages import Progress
-from dd_lightning.protocol.recovery import worth
 from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import RunState
 

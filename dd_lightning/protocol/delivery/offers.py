@@ -13,9 +13,9 @@ from dd_lightning.protocol.bandwidth.participation import has_late_work
 from dd_lightning.protocol.delivery.downloads import Downloads
 from dd_lightning.protocol.holding import Event
 from dd_lightning.protocol.learner_core import NOTHING_HELD
+from dd_lightning.protocol.lineage import NEAR
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member, Standing
 from dd_lightning.protocol.messages import Version
-from dd_lightning.protocol.recovery.lineage import NEAR
 from dd_lightning.protocol.run_state import Round, RunState
 
 

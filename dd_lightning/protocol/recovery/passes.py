@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from dd_lightning.algorithm import contribution_weight
+from dd_lightning.protocol import worth
 from dd_lightning.protocol.actions import DownloadPlan, Merge, MergeResult
 from dd_lightning.protocol.bandwidth.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.layout import first_transfer_s
@@ -24,7 +25,6 @@ from dd_lightning.protocol.messages import (
     Freeze,
     SnapshotPart,
 )
-from dd_lightning.protocol.recovery import worth
 from dd_lightning.protocol.rounds import PATIENCE, Rounds
 from dd_lightning.protocol.run_state import Round, RunState
 

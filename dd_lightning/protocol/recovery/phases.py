@@ -15,6 +15,7 @@ import itertools
 import math
 from typing import Any
 
+from dd_lightning.protocol import worth
 from dd_lightning.protocol.actions import Merge, MergeResult
 from dd_lightning.protocol.clock.progress import RunProgress
 from dd_lightning.protocol.members import (
@@ -29,7 +30,6 @@ from dd_lightning.protocol.members import (
 from dd_lightning.protocol.merges.intake import Intake
 from dd_lightning.protocol.merges.results import Results
 from dd_lightning.protocol.messages import Contribution, Installed, SnapshotPart
-from dd_lightning.protocol.recovery import worth
 from dd_lightning.protocol.recovery.gathering import Gathering
 from dd_lightning.protocol.recovery.passes import Pass
 from dd_lightning.protocol.recovery.replacement import Replacement
@@ -77,7 +77,8 @@ class Recovery:
             source.heard_s = now
         if not standing.bases:
             # It may hold some fragments of another line, from a download that has broken off.
-            is_apart = bool(member.join.generation) or self._is_committing
+            has_changed = bool(run.merges) or run.history.resumed
+            is_apart = (bool(member.join.generation) and has_changed) or self._is_committing
         else:
             # In weights from a file, the learner cannot tell its own work from their base.
             is_apart = bool(source or member.welcome.get("resumes")) or not (

@@ -12,9 +12,9 @@ from typing import Any, Protocol
 from dd_lightning.protocol.accounts import DataPositions
 from dd_lightning.protocol.bandwidth.links import Links
 from dd_lightning.protocol.clock.sizes import SizedRun, Sizes
+from dd_lightning.protocol.lineage import Lineage
 from dd_lightning.protocol.members import Member, Standing
 from dd_lightning.protocol.messages import BY_STEPS, Join
-from dd_lightning.protocol.recovery.lineage import Lineage
 from dd_lightning.protocol.run_parts import RecoveryState
 
 USUAL_ROUNDS = 3  # so much work is in no merge yet while nothing fails

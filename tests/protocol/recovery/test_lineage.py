@@ -3,8 +3,8 @@
 import pytest
 
 from dd_lightning.protocol.actions import Merge
+from dd_lightning.protocol.lineage import Lineage
 from dd_lightning.protocol.messages import Contents, Contribution, ContributionHeader
-from dd_lightning.protocol.recovery.lineage import Lineage
 from dd_lightning.syncer.history import CheckpointInfo, thinned
 
 pytestmark = pytest.mark.unit

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dd_lightning.protocol.recovery import worth
+from dd_lightning.protocol import worth
 from dd_lightning.records.overview import _outlook
 from dd_lightning.records.summary import summarize, total_of
 from dd_lightning.syncer.saving import Saving
