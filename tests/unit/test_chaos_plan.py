@@ -93,7 +93,7 @@ def test_a_wrong_plan_is_refused_by_name(change, said):
 @pytest.mark.parametrize(
     ("values", "said"),
     [
-        ({"name": "none", "faults": [KILL]}, "Own lists: chaos=plan"),
+        ({"name": "none", "faults": [KILL]}, "Add chaos=plan"),
         ({"name": "plan", "faults": "kill"}, r"chaos\.faults is 'kill'; allowed: a list"),
         ({"name": "plan", "faults": [3]}, r"chaos\.faults\[0\] is 3; allowed: a mapping"),
         ({"name": "plan", "fault": []}, r"chaos\.fault is not .*Did you mean chaos\.faults"),

@@ -197,8 +197,10 @@ class FaultPlan:
         given = {key: values[key] for key in common if key in values}
         chaos = read_struct(ChaosSettings, given, "chaos.")
         forms = [key for key in ("kind", "poisson") if values.get(key)]
-        if len(forms) > 1 or (chaos.faults and chaos.name == "none"):
-            raise refuse(f"chaos={chaos.name} with", forms, "one of them", "Own lists: chaos=plan.")
+        if chaos.faults and chaos.name == "none":
+            raise refuse("chaos", "none", "plan, since chaos.faults is given", "Add chaos=plan.")
+        if len(forms) > 1:
+            raise refuse(f"chaos={chaos.name} with", forms, "one of them")
         own = {key: value for key, value in values.items() if key not in common}
         faults = [read_fault(0, own, run.learners, "chaos.")] if is_single else []
         for index, entry in enumerate([*(chaos.faults or ()), *more]):
