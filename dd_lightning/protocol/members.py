@@ -129,7 +129,8 @@ class Standing:
         measured: the learner's own tokens in each fragment, at that `odometer`.
         to_hand_in: the fragments in which ordinary rounds are still to ask for its own work.
         order: of the `Staged` fragments that it is sent; 0 while it gets none.
-        unsent: the fragments of that order that have not yet left.
+        unsent: the fragments of that order that are still to leave.
+        last: the one of them that completes it, once all others have left.
         rests_until_s: no pass is begun for it until then, since its upload has failed.
     """
 
@@ -143,6 +144,7 @@ class Standing:
     has_handed_in: bool = False
     order: int = 0
     unsent: set[int] = field(default_factory=set)
+    last: int | None = None
     rests_until_s: float = -math.inf
 
     @property

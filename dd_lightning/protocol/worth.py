@@ -54,7 +54,8 @@ def measure(run: RunState, member: Member) -> Standing:
 
 def own_steps(run: RunState, member: Member, standing: Standing) -> list[float]:
     """Return how many of the learner's own steps each fragment holds."""
-    return [tokens / (run.sizes.batch_of(member) or 1) for tokens in standing.own]
+    batch = run.sizes.batch_of(member) or 1
+    return [tokens / batch for tokens in standing.own]
 
 
 def step_of(run: RunState, member: Member, standing: Standing) -> int:

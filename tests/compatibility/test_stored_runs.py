@@ -311,8 +311,9 @@ def state_of(run):
 
 def assert_keeps_its_fields(then, now):
     """A syncer's state after a resume has every field that it had, and the same algorithm."""
-    # "sources" is of 0.5.0. Only a checkpoint from a time at which learners train has a "loss".
-    assert then.keys() - now.keys() <= {"sources", "loss"}
+    # "sources" is of 0.5.0, and "reanchor" of 0.9.0, whose recoveries could be saved half done.
+    # Only a checkpoint from a time at which learners train has a "loss".
+    assert then.keys() - now.keys() <= {"sources", "reanchor", "loss"}
     assert within(then["config"]["algorithm"], now["config"]["algorithm"])
     for key in ("run_id", "fingerprint", "tensors", "slots", "meaning"):
         assert within(then[key], now[key]), key

@@ -97,25 +97,27 @@ class Downloads:
                 self.send(member, fragment, now)
 
     def _gives_way(self, member: Member, fragment: int) -> bool:
-        """Return whether the last fragment of an install goes to the end of the queue.
+        """Return whether this is the last fragment of an install, and leaves the queue for now.
 
-        Over a thin link, the first ones have aged by then. They are renewed once before it.
+        Over a thin link, the first ones have aged by then. They are sent once more before it.
         """
-        unsent = member.apart.unsent if member.apart else set()
-        is_last = unsent == {fragment}
-        unsent.discard(fragment)
-        if not is_last:
+        standing = member.apart
+        if standing is None or fragment not in standing.unsent:
             return False
-        aged = [
-            other
-            for other, (_, newest) in enumerate(self.run.versions)
-            if other != fragment
-            if newest - max(member.outbox.versions(other), default=(0, newest))[1] >= AGED_MERGES
-        ]
-        self.withdraw(member, fragment)
-        for queued in [*aged, fragment]:
-            self.require(member, queued)
-        return bool(aged)
+        if standing.last is None and standing.unsent == {fragment}:
+            standing.last = fragment
+            for other, (_, newest) in enumerate(self.run.versions):
+                _, sent = max(member.outbox.versions(other), default=(0, newest))
+                if newest - sent >= AGED_MERGES:
+                    standing.unsent.add(other)
+                    self.require(member, other)
+        if fragment == standing.last and len(standing.unsent) > 1:
+            self.withdraw(member, fragment)
+            return True
+        standing.unsent.remove(fragment)
+        if standing.last is not None and standing.unsent == {standing.last}:
+            self.require(member, standing.last)
+        return False
 
     def send(self, member: Member, fragment: int, now: float, is_held: bool = False) -> None:
         """Send the newest version. A downlink that has become thin meanwhile waits for its turn,
@@ -167,6 +169,8 @@ class Downloads:
         for order in self.copies.fragments[fragment].plan.copies:
             if order.name == name and held in order.sources:
                 return self.links.size(fragment, order.bits or FULL_BITS)
+        if held is None or held[0] < self.run.fragments.kept_from[fragment]:
+            return math.inf
         changes = self.copies.changes_behind(held, fragment)
         is_kept = name == MAIN and changes <= KEPT_CHANGES
         return changes * self.links.size(fragment, self.links.full.bits) if is_kept else math.inf

@@ -356,6 +356,7 @@ class Recovery:
                 run.shortfalls.overwrites(member, standing)
             standing.order = next(self._orders)
             standing.unsent = set(range(len(run.versions)))
+            standing.last = None
             for fragment in range(len(run.versions)):
                 self._rounds.downloads.require(member, fragment)
 
