@@ -67,9 +67,14 @@ def read_history(folder: Path) -> list[CheckpointInfo]:
     found = []
     for path in list_checkpoints(folder):
         with contextlib.suppress(ValueError, FileNotFoundError):
-            stat = path.stat()
-            found.append(_describe(path, (stat.st_ino, stat.st_mtime_ns, stat.st_size)))
+            found.append(describe(path))
     return found
+
+
+def describe(checkpoint: Path) -> CheckpointInfo:
+    """Return what a checkpoint holds. Raises as `read_core` does."""
+    stat = checkpoint.stat()
+    return _describe(checkpoint, (stat.st_ino, stat.st_mtime_ns, stat.st_size))
 
 
 @functools.lru_cache(maxsize=4096)

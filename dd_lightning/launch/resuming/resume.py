@@ -38,9 +38,10 @@ from dd_lightning.launch.resuming.resumed_phases import overruled, with_phase
 from dd_lightning.launch.resuming.takeover import follow_mirror
 from dd_lightning.records.tape import TAPE
 from dd_lightning.settings.masking import mask_output
-from dd_lightning.syncer.folder import RunLock, complete_cuts
-from dd_lightning.syncer.history import UNDONE
+from dd_lightning.syncer.folder import RunLock, complete_cuts, cut_file
+from dd_lightning.syncer.history import UNDONE, CheckpointInfo, describe
 from dd_lightning.syncer.opening import open_run
+from dd_lightning.syncer.parts import newest_whole
 
 SETTING = "launcher.resume"
 CHECKPOINTS = "checkpoints"
@@ -61,15 +62,16 @@ def resume_run(folder: Path, given: Mapping[str, Any], overrides: Sequence[str])
     run = open_run(folder)
     mask_output(run.settings)
     given_changes = changes
+    saved = _goes_on_from(run.checkpoints, given["launcher"]["resume"])
     if run.is_launched and run.settings:
-        changes = with_phase(folder, run.settings, completed(run.settings, changes))
+        changes = with_phase(folder, saved, run.settings, completed(run.settings, changes))
         changes = with_kept_ranks(folder, run.settings, changes)
     values = read_run(folder, given["launcher"]["resume"], changes)
     mask_output(values)
     refuse_unknown(overrides, given, values)
     refuse_misleading(overrides, given, values)
     ignored = without_effect(overrides, given, values)
-    for sentence in (*ignored, *overruled(folder, values, given_changes)):
+    for sentence in (*ignored, *overruled(saved.step, values, given_changes)):
         print(f"warning: {sentence}", file=sys.stderr, flush=True)
     settings = check_settings(values)
     check_study(settings.values)
@@ -78,9 +80,15 @@ def resume_run(folder: Path, given: Mapping[str, Any], overrides: Sequence[str])
     check_changed_task(settings, changed)
     RunLock(folder / "syncer", claim=False).release()  # a live run keeps its settings
     store_changes(settings, folder, changes)
-    for line in record(folder, settings, changed):
+    for line in record(folder, saved.step, settings, changed):
         print(line, flush=True)
     return settings
+
+
+def _goes_on_from(folder: Path, resume: str) -> CheckpointInfo:
+    """Return the checkpoint that the syncer will load from its `folder`."""
+    file = folder / cut_file(resume) if resume in complete_cuts(folder) else newest_whole(folder)
+    return describe(file) if file else CheckpointInfo("", 0)
 
 
 def _catch_up(folder: Path, launcher: Mapping[str, Any], changes: Mapping[str, Any]) -> None:

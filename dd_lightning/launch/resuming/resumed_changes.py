@@ -24,7 +24,6 @@ from dd_lightning.records.tape import TAPE, TapeWriter, last_second
 from dd_lightning.settings.masking import mask
 from dd_lightning.settings.nested import is_below, value_at
 from dd_lightning.settings.yaml_files import read_stored
-from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.status import without_paths
 
 RECORDED = ("task", "trainer", "algorithm", "launcher.sites", *ENDS)
@@ -118,14 +117,15 @@ def check_changed_task(settings: Settings, changed: Mapping[str, Any]) -> None:
         build_module(sites[site].applied_to(values))
 
 
-def record(folder: Path, settings: Settings, changed: Mapping[str, list[Any]]) -> Iterator[str]:
+def record(
+    folder: Path, step: int, settings: Settings, changed: Mapping[str, list[Any]]
+) -> Iterator[str]:
     """Write the changes to the event log, and yield the lines that tell the operator.
 
     The syncer adds the step from which each learner has them.
     """
     if not changed:
         return
-    step = next((saved.step for saved in read_history(folder / "syncer")), 0)
     own_settings = {
         f"site {name}": site.overrides for name, site in settings.experiment.sites.items()
     }

@@ -25,14 +25,19 @@ from dd_lightning.experiment.settings.syncer_settings import MAX_STEPS
 from dd_lightning.experiment.settings.task import OPTIMIZER
 from dd_lightning.records.tape import TAPE, read_recent
 from dd_lightning.settings.nested import is_below, set_value, value_at
-from dd_lightning.syncer.history import CheckpointInfo, read_history
+from dd_lightning.syncer.history import CheckpointInfo
 
 START = "start"
 LENGTH = f"{OPTIMIZER}.total_steps"  # of the schedule; 0 follows the run's
 
 
-def with_phase(folder: Path, stored: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+def with_phase(
+    folder: Path, saved: CheckpointInfo, stored: Mapping[str, Any], given: Mapping[str, Any]
+) -> dict[str, Any]:
     """Return the changes that a resume is given, with all that they mean for `phases` as one.
+
+    Args:
+        saved: the checkpoint from which the run goes on.
 
     Raises:
         SettingError: they change a phase that lies in the run's past.
@@ -40,7 +45,6 @@ def with_phase(folder: Path, stored: Mapping[str, Any], given: Mapping[str, Any]
     changes = {key: value for key, value in given.items() if not is_below(key, [PHASES])}
     if "script" in stored["task"]:
         return changes
-    saved = next(iter(read_history(folder / "syncer")), CheckpointInfo("", 0))
     before = phases_of(stored)
     made = [phase for phase in before if phase.has_begun and phase.step <= saved.step]
     undone = [phase for phase in before if phase.has_begun and phase.step > saved.step]
@@ -80,12 +84,11 @@ def with_phase(folder: Path, stored: Mapping[str, Any], given: Mapping[str, Any]
     return changes | ({PHASES: phases} if phases != (stored.get(PHASES) or {}) else {})
 
 
-def overruled(folder: Path, values: Mapping[str, Any], given: Mapping[str, Any]) -> Iterator[str]:
+def overruled(step: int, values: Mapping[str, Any], given: Mapping[str, Any]) -> Iterator[str]:
     """Yield a sentence for each given setting whose value a phase has replaced by now.
 
     Such a setting is no change, because a resume may repeat the run's first command.
     """
-    step = next((saved.step for saved in read_history(folder / "syncer")), 0)
     latest = {key: phase for phase in begun_by(phases_of(values), step) for key in phase.changes}
     for key, phase in latest.items():
         is_given = any(is_below(own, [key]) for own in given)

@@ -264,7 +264,7 @@ def test_a_resume_invites_a_revoked_site_only_once_it_has_a_new_key(tmp_path):
 def test_a_new_rate_that_leaves_muons_own_rate_is_warned_of(tmp_path, first, keys, warns):
     write_run(tmp_path, SITES, f"{OPTIMIZER}.{first}")
     settings = resume(tmp_path, *(f"{key}=1e-4" for key in keys))
-    *_, last = record(tmp_path, settings, dict.fromkeys(keys, (1e-3, 1e-4)))
+    *_, last = record(tmp_path, 0, settings, dict.fromkeys(keys, (1e-3, 1e-4)))
     assert (f"keep their rate; {keys[0].removesuffix('lr')}muon_lr" in last) == warns
 
 
