@@ -126,6 +126,9 @@ class Reading:
         """Return the indices of the batches of a pass."""
         return iter(sampler)
 
+    def before_batch(self) -> None:
+        """The loop is about to take a batch. A lease may have come since the last one."""
+
     def saw(self, current: Pass) -> None:
         """The batches that a pass has given have reached the model."""
         self.was_trained = True
@@ -146,6 +149,7 @@ class Batches:
         return self
 
     def __next__(self) -> Any:
+        self._pass.reading.before_batch()
         try:
             batch = next(self._batches)
         except StopIteration:

@@ -149,6 +149,10 @@ class DealtShards(Reading):
         for index, (stage, _) in enumerate(self._stages):
             draw = self.draws[index]
             draw.seen = max(draw.seen, int(stage.taken[1].max()))
+            draw.places(draw.seen, draw.seen)
+
+    def before_batch(self) -> None:
+        for index in range(len(self._stages)):
             self._plan(index)
 
     def _plan(self, index: int) -> None:

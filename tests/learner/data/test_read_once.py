@@ -309,7 +309,7 @@ LOOPS = [plain, fabric, trainer, pytest.param(hugging_face, marks=pytest.mark.sl
 def test_a_run_that_is_shorter_than_a_pass_repeats_nothing(play, seed):
     story = Story.draw(random.Random(seed), *SCRIPTS[seed % len(SCRIPTS)])
     story = Story(
-        **vars(story) | {"steps": int(0.8 * SAMPLES / sum(8 / slow for slow, _ in story.sites))}
+        **vars(story) | {"steps": int(0.85 * SAMPLES / sum(8 / slow for slow, _ in story.sites))}
     )
     run = play(story)
     assert len(run.trained) > SAMPLES / 2, story
