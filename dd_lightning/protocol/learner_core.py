@@ -332,6 +332,8 @@ class LearnerCore:
         state = self.fragments[message.fragment]
         if isinstance(message, Staged) and message.order != self.whole.installed:
             self.whole.stage(message, tensors)
+            if self.whole.is_commit(message):  # later steps are measured from the snapshot
+                state.anchor = None
             return
         if self.whole.stays_frozen_in(message.round):
             return
@@ -539,6 +541,8 @@ class LearnerCore:
         if freeze is not None and self.whole.frozen_by != freeze.order:
             waited_s = now - self.whole.asked_s
             self.whole.thaw()  # two snapshots are never in memory together
+            if any(state.anchor is None for state in self.fragments):
+                freeze = structs.replace(freeze, bits=0)
             parts = [self._frozen(index, freeze, waited_s) for index in range(self.num_fragments)]
             self.whole.keep(freeze, parts)
         return [] if freeze is None else [*self.whole.answer(freeze)]

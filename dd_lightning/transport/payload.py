@@ -52,6 +52,7 @@ from dd_lightning.protocol.messages import (
     Contribution,
     ContributionHeader,
     Payload,
+    SnapshotPart,
     TensorInfo,
     TensorPart,
 )
@@ -260,6 +261,8 @@ class PayloadCodec:
         time is noted in the contribution.
         """
         encoded = self.in_bits(getattr(contribution.header, "bits", 0))._encode_layout(contribution)
+        if isinstance(contribution.header, SnapshotPart):  # an install begins without a residual
+            contribution.left_out.clear()
         if extra := contribution.extra():
             return Encoded(msgspec.structs.replace(encoded.payload, extra=extra), encoded.data)
         return encoded

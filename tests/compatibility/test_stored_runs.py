@@ -458,7 +458,8 @@ def test_copies_that_shared_a_folder_resume(release, start):
     for folder, now in saved().items():
         before = saved_then[folder]
         assert now["global_step"] > before["global_step"]
-        assert before["decoupled_diloco"].keys() <= now["decoupled_diloco"].keys()
+        # Only a loader that is not dealt saves how its order was drawn.
+        assert before["decoupled_diloco"].keys() - {"order"} <= now["decoupled_diloco"].keys()
         assert now["decoupled_diloco"]["learner"] == before["decoupled_diloco"]["learner"]
     assert len({one["rule"].split()[0] for one in events("shared", "merge")}) == 1, "another rule"
 

@@ -31,7 +31,7 @@ STATE_BYTES = 12  # the weight and AdamW's state, as a checkpoint has them
 TRAINING_BYTES = 18  # these, the gradient, and what the allocator keeps of temporary tensors
 HALF_BYTES = 2  # of weights in 16 bits, which the host keeps beside the global ones
 RESIDUAL_BYTES = 2  # the error feedback of the codec
-PASS_BYTES = 10  # in a recovery: the snapshot, its residual, and the model that is to be installed
+PASS_BYTES = 4  # a recovery's snapshot, or a model that waits beside the old one for its install
 # Float32 fragments or pieces; tests/gpu holds runs to these.
 WORKING_FRAGMENTS = 3  # on the host, while one is encoded and another is decoded
 STAGED_FRAGMENTS = 3  # on the device: two that wait for their boundary, and one that leaves

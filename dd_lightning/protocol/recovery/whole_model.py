@@ -7,7 +7,7 @@ late message never mixes two models. `LearnerCore` reads and writes the tensors.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from dd_lightning.protocol.messages import Contributed, Contribution, Freeze, RoundKey, Staged
@@ -30,7 +30,7 @@ class WholeModel:
     freeze: Freeze | None = None
     asked_s: float = 0.0
     frozen_by: int = 0
-    snapshot: Sequence[Contribution] = ()
+    snapshot: list[Contribution] = field(default_factory=list)
     staged: dict[int, tuple[Staged, Mapping[str, Tensor]]] = field(default_factory=dict)
     installed: int = 0
     _times_sent: list[int] = field(default_factory=list)
@@ -48,6 +48,9 @@ class WholeModel:
             before = self.staged.get(message.fragment)
             if before is None or before[0].version < message.version:
                 self.staged[message.fragment] = (message, tensors)
+            if self.is_commit(message):  # the part is never sent again, so its base is freed
+                part = self.snapshot[message.fragment]
+                self.snapshot[message.fragment] = replace(part, anchor=None)
 
     def ask(self, freeze: Freeze, now: float) -> None:
         """Note an order to freeze, or its repeat."""
@@ -59,7 +62,7 @@ class WholeModel:
     def keep(self, freeze: Freeze, snapshot: Sequence[Contribution]) -> None:
         """Keep the snapshot that this order has asked for."""
         self.frozen_by = freeze.order
-        self.snapshot = snapshot
+        self.snapshot = list(snapshot)
         self._times_sent = [0] * len(snapshot)
 
     def answer(self, freeze: Freeze) -> Iterator[Contribution]:
@@ -87,15 +90,17 @@ class WholeModel:
         """Drop the snapshot."""
         self.freeze = None
         self.frozen_by = 0
-        self.snapshot = ()
+        self.snapshot = []
+
+    def is_commit(self, message: Staged) -> bool:
+        """Return whether this is the version that a part of the snapshot has made."""
+        key = self.snapshot[message.fragment].work.key if self.snapshot else None
+        return message.round == message.merged_upto == key
 
     @property
     def is_commit_of_snapshot(self) -> bool:
-        """Whether every staged fragment is the version that a part of the snapshot has made."""
-        return bool(self.snapshot) and all(
-            message.round == message.merged_upto == self.snapshot[fragment].work.key
-            for fragment, (message, _) in self.staged.items()
-        )
+        """Whether that holds for every staged fragment."""
+        return all(self.is_commit(message) for message, _ in self.staged.values())
 
     def end(self) -> int:
         """Note that the staged fragments are applied, and return their order."""

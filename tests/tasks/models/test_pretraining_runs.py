@@ -52,6 +52,7 @@ TASKS = {
         "task.module.model=squeezenet1_1",
         "task.module.image_size=32",
         "task.module.optimizer.lr=3e-4",
+        "trainer.max_steps=36",
     ),
 }
 METRICS = {
