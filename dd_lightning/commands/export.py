@@ -35,6 +35,7 @@ from dd_lightning.syncer.parts import (
     Choice,
     find_checkpoint,
 )
+from dd_lightning.syncer.result import read_result
 from dd_lightning.theta import (
     SyncerCheckpoint,
     parameters_sha256,
@@ -46,6 +47,10 @@ from dd_lightning.theta import (
 TIED = (
     "Tied weights ({names}) are stored under each name, as `load_state_dict` needs.\n"
     "For `safetensors.torch.load_model`, export with --tied-once."
+)
+LEFT_BY = (
+    "{out}: {count} tensors of the model that `fit` has left at learner {learner}, which has "
+    "trained most. --merged gives the merged weights."
 )
 _NEEDED = (
     "--format is 'lightning', which needs what only the module knows. Give --learner FILE, a "
@@ -177,6 +182,20 @@ def _read_chosen(run: Path, arguments: argparse.Namespace) -> tuple[SyncerCheckp
     return read_whole(whole), said + whole.doubts
 
 
+def _take_result(
+    state: TrainedState, theta: SyncerCheckpoint, arguments: argparse.Namespace
+) -> str | None:
+    """Put in the model that `fit` has left, if that is not the merged one, and name its learner."""
+    is_chosen = arguments.best or arguments.step is not None or arguments.cut is not None
+    if is_chosen or arguments.merged:
+        return None
+    if (result := read_result(theta.path.parent, theta.state["core"])) is None:
+        return None
+    learner, records, values = result
+    state.take_result(records, values)
+    return learner
+
+
 def main(argv: list[str]) -> int:
     """Export, and print what was written."""
     arguments = make_parser().parse_args(argv)
@@ -188,6 +207,7 @@ def main(argv: list[str]) -> int:
     out = arguments.out and local_path("--out", arguments.out)
     theta, warnings = _read_chosen(run, arguments)
     state = TrainedState.of(theta)
+    left_by = _take_result(state, theta, arguments)
     state.allows_partial = arguments.allow_partial
     state.warnings += warnings + _doubts(theta.state["core"])
     file, form, step = theta.path, arguments.format, theta.state["core"]["progress"]
@@ -219,6 +239,7 @@ def main(argv: list[str]) -> int:
     written = {
         "checkpoint": str(file),
         "step": step,
+        "learner": left_by,
         "out": str(out),
         "format": form,
         "tensors": count,
@@ -227,6 +248,8 @@ def main(argv: list[str]) -> int:
     }
     if arguments.json:
         print(json.dumps(written, indent=1))
+    elif left_by is not None:
+        print(LEFT_BY.format(out=out, count=count, learner=left_by))
     else:
         print(f"{out}: {written['tensors']} tensors from {written['checkpoint']}")
     return 0

@@ -1,4 +1,4 @@
-"""Write a run's global model as a file or folder that loads without dd_lightning.
+"""Write a run's trained model as a file or folder that loads without dd_lightning.
 
 `--format lightning` (default) is what `Module.load_from_checkpoint` reads. It needs the
 hyperparameters, from a checkpoint that a learner wrote or from the module itself. `safetensors` and
@@ -38,6 +38,11 @@ def make_parser() -> OneLineParser:
         "--best",
         action="store_true",
         help="Export the checkpoint with a task's lowest validation loss.",
+    )
+    add(
+        "--merged",
+        action="store_true",
+        help="Export the merged weights, even if `fit` has left others, such as an average.",
     )
     add(
         "--allow-mixed",

@@ -129,6 +129,21 @@ class TrainedState:
             why_lacking=self.why_lacking,
         )
 
+    def take_result(self, records: Iterable[Extra], values: Mapping[str, Any]) -> None:
+        """Take a learner's own values in place of the run's, under the run's names."""
+        self.records |= {new.name: new for new in records if new.name not in self.records}
+        ties = {name: record for name, record in self.records.items() if record.fate == Fate.TIED}
+        own = {
+            ties[name].same_as if name in ties and ties[name].why == Why.RENAMED else name: value
+            for name, value in values.items()
+        }
+        own = {name: own[tie.same_as] for name, tie in ties.items() if tie.same_as in own} | own
+        for name in self.required & own.keys():
+            if own[name].shape != self.tensors[name].shape:
+                self.required.remove(name)
+        self.tensors |= own
+        self.lacking -= own.keys()
+
     def take(self, offered: Mapping[str, Any], from_learner: bool) -> None:
         """Complete the state from `offered`. A frozen tensor is found under any name.
 

@@ -64,7 +64,7 @@ WRITTEN = (
     *_below("jobs", f"learner-* syncer-{_N}"),
     *_below(
         "syncer shard-*-of-*/syncer",
-        "lock epoch started successor last_cut status.json ports.json mirror.json "
+        "lock epoch started successor last_cut result status.json ports.json mirror.json "
         f"summary_state.json {_CHECKPOINT} best/{_CHECKPOINT} undone/{_CHECKPOINT} "
         f"parts/{_N}-*.{_N}.ckpt cuts/c{_N}.ckpt cuts/c{_N}.json",
     ),

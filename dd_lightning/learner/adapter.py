@@ -73,6 +73,7 @@ class Adapter:
         restores_data: whether the framework goes on in the data from its own checkpoint.
         draws_batches: whether the framework iterates over the loaders, and not the script.
         fetches_ahead: whether it takes one batch ahead from a loader without a length.
+        has_result: whether it calls `hand_in_result` as its training returns the model.
     """
 
     options: Options
@@ -91,6 +92,7 @@ class Adapter:
     restores_data: bool = False
     draws_batches: bool = False
     fetches_ahead: bool = False
+    has_result: bool = False
 
     @classmethod
     def of(cls, model: nn.Module, options: Options, name: str = "PyTorch") -> Self:

@@ -215,6 +215,10 @@ class FollowingSession:
     def finish(self, reason: str, withholds: bool = False) -> None:
         self._follow()
 
+    def follow(self) -> None:
+        """Do as rank 0 orders, until its section ends."""
+        self._follow()
+
     def ask(self, *question: Any) -> Any:
         raise AssertionError("only rank 0 talks to the syncer")
 

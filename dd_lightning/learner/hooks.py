@@ -51,6 +51,7 @@ from dd_lightning.learner.loops import (
     trainer_global,
     trainer_late,
     trainer_place,
+    trainer_result,
 )
 from dd_lightning.learner.loops.trainer_loops import FirstCallback, TrainerLoops
 from dd_lightning.learner.loops.trainer_schedules import NEGATIVE_LENGTH, has_negative_length
@@ -311,6 +312,7 @@ class LearnerHooks(Strategy):
             restores_data=self._data_restored,
             draws_batches=True,
             fetches_ahead=True,
+            has_result=self.runtime is None,
         )
         max_steps = trainer.max_steps if trainer.max_steps > 0 else None
         if self._learner is not None and self._learner.has_finished:
@@ -623,6 +625,7 @@ class LearnerHooks(Strategy):
     def on_train_end(self) -> None:
         super().on_train_end()
         if self._is_training:
+            trainer_result.hand_in(self._trainer, self._joined)
             self._close()
         elif self._learner is not None and self._learner.counter is not None:
             self._learner.counter.has_stepped()  # the steps of a search do not count

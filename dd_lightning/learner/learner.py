@@ -27,7 +27,7 @@ from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.announcement import Announcement, tell
 from dd_lightning.learner.checks.base import Closure, Training
 from dd_lightning.learner.checks.foreign_weights import require_reachable_weights
-from dd_lightning.learner.checks.last_weights import SWAPPED, Trail
+from dd_lightning.learner.checks.last_weights import SWAPPED, Trail, Uploaded
 from dd_lightning.learner.checks.ranks import RanksAgree
 from dd_lightning.learner.checks.refits import FINISHED, Finished, remember_weights
 from dd_lightning.learner.checks.steps import StepWatch
@@ -47,6 +47,7 @@ from dd_lightning.learner.exchange.first_download import load_weights, origin_of
 from dd_lightning.learner.exchange.joining import Joining
 from dd_lightning.learner.exchange.last_download import LastDownload
 from dd_lightning.learner.exchange.logged import LoggedValues
+from dd_lightning.learner.exchange.result import Result
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.group_session import Session
@@ -62,6 +63,7 @@ from dd_lightning.learner.process.stopping import (
     goodbye_after,
     quiet_on_sigterm,
 )
+from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.shards import reshard
 from dd_lightning.learner.state.copies import following
 from dd_lightning.learner.state.entries import stepping
@@ -180,6 +182,8 @@ class Learner(Pacing):
         self._generation = 0  # of its connection, at the last step
         self._inner: InnerState | None = None  # from `start` on
         self._global: LastDownload | None = None  # from `finish` on
+        self._uploaded: Uploaded | None = None  # likewise, on rank 0
+        self.result: Result | None = None  # likewise, under a Trainer, until it leaves
         self._batch_size = 0  # of all ranks together
         self._last_state: dict[str, Any] = {}
         self._last_welcome: Welcome | None = None
@@ -434,7 +438,8 @@ class Learner(Pacing):
         target = self._module if module is None else self._named(unwrapped(module))
         load_shared(target, self._global.weights(), self.group)
         remember_weights(self.adapter.options.identity, target, self.group)
-        self._watch.after_finish()
+        if self._uploaded is not None and module in (None, self._bare):
+            self._uploaded.run(self._uploaded.look)
 
     # ------------------------------------------------------------------ beginning
 
@@ -821,7 +826,7 @@ class Learner(Pacing):
                     NOT_REPEATED.format(position=session.steps, length=self.max_steps, cause=cause)
                 )
         withholds = self.holds_other_weights()
-        if withholds and leads:
+        if withholds and leads and not self.adapter.has_result:
             self._warn(SWAPPED)
         session.finish(session.finish_reason or (STOPPED_EARLY if is_early else "done"), withholds)
         self._global = LastDownload(session, self.group, self.adapter.options.identity)
@@ -830,7 +835,26 @@ class Learner(Pacing):
             self._rates.is_idle = self.spare_steps > 0
         FINISHED[self.adapter.options.identity] = Finished(self.welcome, weakref.ref(self._bare))
         remember_weights(self.adapter.options.identity, self._module, self.group)
-        self._watch.after_finish()
+        if isinstance(session, LearnerSession):  # on rank 0
+            self._uploaded = Uploaded.of(self._module)
+            if self.adapter.has_result:
+                self.result = Result(session, self._global, self._uploaded, withholds)
+
+    def hand_in_result(self) -> None:
+        """Give `export` the model as it is now, if the script has changed it since its last step.
+
+        All ranks call it, between `finish` and `leave`.
+        """
+        session = self._joined
+        if self.group is not None:
+            reshard(self.adapter.root or self._module)
+        if not isinstance(session, LearnerSession):
+            session.follow()
+        elif self.result is not None and self.group is not None:
+            with self.group.section(lambda: (0, session.steps)):
+                self.result.hand_in(self.group.still_waits)
+        elif self.result is not None:
+            self.result.hand_in()
 
     def holds_other_weights(self) -> bool:
         """Return whether the weights were replaced since the last step. All ranks call it."""
@@ -878,7 +902,8 @@ class Learner(Pacing):
             reason = goodbye_after(error, is_group=self.group is not None)
         elif self.has_finished:
             remember_weights(self.adapter.options.identity, self._module, self.group)
-            self._watch.before_leave()
+            if self._uploaded is not None and self.result is None:
+                self._uploaded.warn()
         self._watch.close()
         self._last_state = self.position()
         if error is not None and not self.has_finished and self.own_steps:
@@ -897,6 +922,13 @@ class Learner(Pacing):
         self.session = None
         self.counter = None
         self.adapter.stop.release()
+        result = self.result
+        self.result = None
+        self._uploaded = result.uploaded if result and result.is_put_off else None
+        if result is not None and result.is_put_off:
+            return
+        if result is not None:
+            result.drop()
         if self._global is None or not self._global.goes_on:
             session.close(reason if says_goodbye else "")
 

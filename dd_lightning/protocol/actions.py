@@ -146,6 +146,26 @@ class WriteCheckpoint:
 
 
 @dataclass(frozen=True, slots=True)
+class ResultHead:
+    """Whose model a run's result is, and how far that learner and the run were then."""
+
+    run_id: str
+    learner: str
+    tokens: int
+    epoch: int
+    merges: int
+
+
+@dataclass(frozen=True, slots=True)
+class StoreResult:
+    """Add bytes to the run's result. With a `head`, a new result begins."""
+
+    data: bytes
+    head: ResultHead | None = None
+    is_last: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class CopyToMirror:
     """Copy the newest checkpoint, cuts and the tape to the mirror; then call `core.mirrored`."""
 
@@ -194,6 +214,7 @@ Action = (
     | SetInitial
     | Record
     | WriteCheckpoint
+    | StoreResult
     | CopyToMirror
     | CutDone
     | CutFailed

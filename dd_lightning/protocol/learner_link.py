@@ -47,6 +47,7 @@ from dd_lightning.protocol.messages import (
     Refused,
     Rejoin,
     Released,
+    ResultWanted,
     RoomUpTo,
     RoundKey,
     SendInitial,
@@ -64,7 +65,9 @@ MOST_STEPS_KEPT = 1000  # durations, while the syncer is away
 LOSSES = 20
 CODEC_TIMES = 5  # fragments, of which the median time is reported
 ROUND_TRIPS = 64
-FOR_TRAINING = SendInitial | Clock | FinishNow | RoomUpTo | Stay | Lease | DataVerdict
+FOR_TRAINING = (
+    SendInitial | Clock | FinishNow | RoomUpTo | Stay | Lease | DataVerdict | ResultWanted
+)
 
 # --------------------------------------------------------------------- what the driver is to do
 

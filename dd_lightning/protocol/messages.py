@@ -429,6 +429,15 @@ class FilesPart(OfGeneration):
     data: bytes
 
 
+class ResultPart(OfGeneration):
+    """Bytes of the model that a released learner's `fit` has left, which has `total` bytes.
+    Without data it asks for a `ResultWanted`, and `offset` says how much was sent."""
+
+    offset: Count
+    total: Count
+    data: bytes
+
+
 class UnsavedBuffers(OfGeneration):
     """Name, shape and digest of each buffer that no `state_dict` has, before the first step."""
 
@@ -618,6 +627,13 @@ class FilesWanted(OfGeneration):
     """Send the part of your model's files that begins at this byte."""
 
     offset: Count
+
+
+class ResultWanted(OfGeneration):
+    """Answer to `ResultPart`: the syncer needs nothing before this byte."""
+
+    offset: Count
+    is_lost: bool = False  # what was sent from there on has not arrived
 
 
 class Rejoin(OfGeneration):
@@ -948,6 +964,7 @@ TO_SYNCER = (
     | FirstBatches
     | Remark
     | FilesPart
+    | ResultPart
     | UnsavedBuffers
     | DataSummary
     | Holding
@@ -971,6 +988,7 @@ TO_LEARNER = (
     | Lease
     | DataVerdict
     | FilesWanted
+    | ResultWanted
     | Rejoin
     | SendInitial
     | Fragment

@@ -50,6 +50,7 @@ from dd_lightning.protocol.messages import (
     Progress,
     Received,
     Rejoin,
+    ResultPart,
     SnapshotPart,
     Stay,
     TensorInfo,
@@ -57,6 +58,7 @@ from dd_lightning.protocol.messages import (
 from dd_lightning.protocol.model.fates import FateReport
 from dd_lightning.protocol.model.model_files import FilesCollector
 from dd_lightning.protocol.model.remarks import Remarks
+from dd_lightning.protocol.model.result import ResultCollector
 from dd_lightning.protocol.recovery.phases import Recovery
 from dd_lightning.protocol.rounds import PATIENCE, Rounds
 from dd_lightning.protocol.run_state import RunState, Start, SyncerPlugin
@@ -66,7 +68,7 @@ from dd_lightning.protocol.schedule import Schedule
 from dd_lightning.protocol.status import Advice, learner_stats, run_status
 
 # These may share a review (`pacing.py`).
-ROUTINE = (Progress, ContributionHeader, Received, Applied, Holding)
+ROUTINE = (Progress, ContributionHeader, Received, Applied, Holding, ResultPart)
 STATS_EVERY_S = 2.0
 PAUSE_STEPS, PAUSE_SECONDS = 10, 5.0  # without a step for the longer of the two: paused
 
@@ -139,6 +141,7 @@ class SyncerCore:
             self.first_download,
             self.ending.last,
             FilesCollector(),
+            ResultCollector(),
             Remarks(),
             DataComparison(),
             LastDownloads(),

@@ -24,6 +24,7 @@ from dd_lightning.host.locks import try_lock
 CONFIG = "config.yaml"  # the settings of a launched run, resolved
 SYNCER_CONFIG = "syncer.yaml"  # what its syncers are started with
 STARTED, LOCK, EPOCH = "started", "lock", "epoch"
+RESULT = "result"  # the model that a learner's `fit` has left, if that is not the merged one
 CUTS = "cuts"  # the folder of consistent cuts, the syncer's and each learner's
 LAST_CUT = "last_cut"  # holds the number of the last one that was asked for
 CUT_NAME = re.compile(r"c(\d+)\.(?:ckpt|json)")

@@ -40,6 +40,7 @@ from dd_lightning.stored.checkpoint import PART_NAME, PARTS, STATE_KEY, load_che
 from dd_lightning.syncer.folder import (
     CONFIG,
     LAST_CUT,
+    RESULT,
     Started,
     complete_cuts,
     cut_file,
@@ -74,7 +75,7 @@ TAKE_IT = "To go on from the mirror, end the syncer with SIGTERM and resume it"
 # a store is not trusted with where its files go
 _PATH = re.compile(
     rf"tape\.jsonl|{re.escape(COMPRESSED)}{tape_parts.PART_NAME}|{re.escape(STATE)}"
-    rf"|{re.escape(EVALUATIONS)}|syncer/(step-\d+-\d+\.ckpt|last_cut|cuts/c\d+\.(ckpt|json))"
+    rf"|{re.escape(EVALUATIONS)}|syncer/(step-\d+-\d+\.ckpt|last_cut|result|cuts/c\d+\.(ckpt|json))"
 )
 _NAMES = {
     FILES: r"[0-9a-f]{32}-[\w.-]+",
@@ -312,7 +313,7 @@ class Mirror:
                 if parts[-1] not in there:
                     self._store.upload(FILES, parts[-1], file, begin, end)
 
-        others += [run_dir / STATE, run_dir / EVALUATIONS]
+        others += [folder / RESULT, run_dir / STATE, run_dir / EVALUATIONS]
         for path in [*map(folder.joinpath, new), *filter(Path.exists, others)]:
             upload(path)
         # the tape comes last, so that it is behind neither the checkpoint nor its summary

@@ -33,6 +33,7 @@ from dd_lightning.protocol.actions import (
     Send,
     SendFragment,
     SetInitial,
+    StoreResult,
     Warn,
     WriteCheckpoint,
 )
@@ -57,6 +58,7 @@ from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror import Mirrored, MirrorError
 from dd_lightning.syncer.mirror_seal import sealed_at
 from dd_lightning.syncer.module import Merged, RoundStream
+from dd_lightning.syncer.result import store_result
 from dd_lightning.syncer.rollback import LiveRollback, Order, choice_of, plan
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.saving import Saving
@@ -574,6 +576,8 @@ class SyncerServer:
                 self._stream.put(action)
             case WriteCheckpoint():
                 self._write_checkpoint(action)
+            case StoreResult():
+                self._store_result(action)
             case CopyToMirror():
                 self._board.has_mirror = True
                 self.begin_copy()
@@ -607,6 +611,15 @@ class SyncerServer:
             self._stream.put(self._shards.write(job))
         else:
             self.deliver(Saved(job, "it", 0, PartError(None, self._shards.why_not_ready)))
+
+    def _store_result(self, part: StoreResult) -> None:
+        try:
+            store_result(self._folder, part)
+        except OSError as error:
+            text = f"the model that a learner's `fit` has left cannot be stored: {error}"
+            self._core.run.warn_once("result", text)
+        if part.is_last:
+            self._core.checkpoints.request_copy()
 
     def _request_cut(self, now: float, number: int) -> str:
         """Raises ValueError where none can be taken now, and why."""

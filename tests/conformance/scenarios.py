@@ -302,7 +302,7 @@ SCENARIOS = [
     ),
     Scenario(
         "averaged_end",
-        "`WeightAveraging`: its average is not uploaded",
+        "`WeightAveraging`: its average is not merged",
         average_is_not_handed_in,
     ),
     Scenario(

@@ -7,13 +7,13 @@ import msgspec
 from msgspec.structs import replace
 
 from dd_lightning.protocol import messages as msg
-from dd_lightning.protocol.actions import SendFragment
+from dd_lightning.protocol.actions import SendFragment, StoreResult
 from dd_lightning.protocol.data.hands import Deck
 from dd_lightning.protocol.data.leases import Draw
 from dd_lightning.protocol.data.slot_link import SlotLink
 from dd_lightning.protocol.delivery.last_download import DownloadingLink
 from dd_lightning.protocol.learner_link import Deliver, SendToSyncer
-from dd_lightning.protocol.model import model_files
+from dd_lightning.protocol.model import model_files, result
 from tests.fleet import Fleet, of_a_large_model
 from tests.fleet_donors import DonatingFleet
 from tests.fleet_learner import Spec
@@ -119,6 +119,27 @@ def the_models_files_arrive(fault, monkeypatch):
             if arrives(fault, part := parts.pop()):
                 core.receive("0", replace(part, generation=1))
     assert base64.b64decode(core.core.state()["meaning"]["files"]) == bytes(range(25))
+
+
+@story("ResultPart", "ResultWanted", is_quick=True)
+def a_result_arrives_whole(fault, monkeypatch):
+    monkeypatch.setattr(result, "MOST_IN_FLIGHT", 3)
+    core = ScriptedCore(1)
+    core.join("0")
+    core.member("0").released = True
+    sender = result.ResultSender(20, (bytes([byte, byte]) for byte in range(10)))
+    heard = 0
+    for _ in range(30):
+        parts = sender.ask()
+        while parts:
+            if arrives(fault, part := parts.pop(0)):
+                core.receive("0", replace(part, generation=1))
+            answers = core.sent("0", msg.ResultWanted)
+            for answer in answers[heard:]:
+                parts += sender.heard(answer) if arrives(fault, answer) else []
+            heard = len(answers)
+    stored = b"".join(action.data for action in core.actions if isinstance(action, StoreResult))
+    assert sender.is_done and stored == bytes(sorted([*range(10)] * 2))
 
 
 def talk(core, link, fault, seconds):

@@ -66,9 +66,3 @@ class Check:
 
     def after_merges(self) -> None:
         """Run after the step boundary, which may have written merges into the weights."""
-
-    def after_finish(self) -> None:
-        """Run after the last upload, and again if the global weights are then loaded."""
-
-    def before_leave(self) -> None:
-        """Run before a learner that has finished leaves the run without an error."""

@@ -1,8 +1,8 @@
 """Detects that a script has replaced the trained weights at the end of training.
 
 A script may restore its best checkpoint or swap in averaged weights. `Trail` detects a swap before
-the last upload, which would otherwise be merged as a training update. `Uploaded` warns of a swap
-after the last upload, which the export will lack.
+the last upload, which would otherwise be merged as a training update. `Uploaded` finds a swap
+after the last upload. A Trainer then hands that model in (`exchange/result.py`).
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ import logging
 from collections.abc import Iterable
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from dd_lightning.errors import some_names
-from dd_lightning.learner.checks.base import Check, Training
+from dd_lightning.learner.checks.base import Check
 from dd_lightning.learner.shards import is_dtensor, local_part
 from dd_lightning.learner.state.entries import Entries, is_plain
 from dd_lightning.learner.state.sample import (
@@ -33,7 +33,7 @@ LEAST_ROUNDING = 1e-5  # relative, of weights that were swapped out and computed
 SWAPPED = (
     "the model's weights were replaced after its last step (by a best checkpoint or an average?), "
     "so this learner's steps since its last uploads are left out of the run. To keep them, replace "
-    "the weights later: in `on_train_end`, after the `with` block, or after `learner.end()`."
+    "the weights after the `with` block, or after `learner.end()`."
 )
 NOT_UPLOADED = (
     "%s changed after this learner's last upload: `dd-lightning export` and `load_global` give "
@@ -115,33 +115,48 @@ class Trail(Check):
 
 
 class Uploaded(Check):
-    """Warns of tensors that change between the last upload and the end of the loop."""
+    """Finds the tensors that change after the last upload."""
 
     subject = "what changes after the last upload"
 
-    def __init__(self, training: Training) -> None:
-        self._module = training.module
+    def __init__(self, module: nn.Module) -> None:
+        self._module = module
         self._samples: dict[str, tuple[torch.Size, Tensor]] = {}
 
-    def after_finish(self) -> None:
-        self._entries = Entries(self._module)
+    @classmethod
+    def of(cls, module: nn.Module) -> Uploaded:
+        """Begin to follow a module that was just uploaded."""
+        uploaded = cls(module)
+        uploaded.run(uploaded.look)
+        return uploaded
+
+    def look(self) -> None:
+        """Take the module's present values for those that the run has."""
+        self.entries = Entries(self._module)
         self._samples = self._sample()
 
-    def before_leave(self) -> None:
-        self._entries.refresh()
-        if changed := [name for name, now in self._sample().items() if self._differs(name, now)]:
-            log.warning(NOT_UPLOADED, some_names(changed))  # the syncer has let this learner go
+    def changed(self) -> list[str]:
+        """Return the names of the tensors that have changed, appeared or gone since."""
+        self.entries.refresh()
+        now = self._sample()
+        gone = [name for name in self._samples if name not in now]
+        return [name for name in now if self._differs(name, now[name])] + gone
+
+    def warn(self) -> None:
+        """Name what has changed. The syncer has let this learner go, so only its log does."""
+        if changed := self.run(self.changed):
+            log.warning(NOT_UPLOADED, some_names(changed))
 
     def _differs(self, name: str, now: tuple[torch.Size, Tensor]) -> bool:
         if name not in self._samples:
             return True
         shape, before = self._samples[name]
         if shape != now[0] or before.shape != now[1].shape:  # FSDP may have it whole just now
-            return not self._entries.by_name[name].is_pinned
+            return not self.entries.by_name[name].is_pinned
         return not torch.equal(before, now[1])
 
     def _sample(self) -> dict[str, tuple[torch.Size, Tensor]]:
-        tensors = {name: self._entries.find(name) for name in list(self._entries.by_name)}
+        tensors = {name: self.entries.find(name) for name in list(self.entries.by_name)}
         return {
             name: (local_part(tensor).shape, rounded_sample(tensor))
             for name, tensor in tensors.items()

@@ -11,13 +11,13 @@ from torch.optim import Optimizer
 from dd_lightning.learner.checks.base import Check, Closure, Training
 from dd_lightning.learner.checks.first_pass import FirstPass
 from dd_lightning.learner.checks.guard import guarded
-from dd_lightning.learner.checks.last_weights import Trail, Uploaded
+from dd_lightning.learner.checks.last_weights import Trail
 from dd_lightning.learner.checks.outsiders import Outsiders
 from dd_lightning.learner.checks.ranks import RanksAgree
 from dd_lightning.learner.checks.unsaved import Unsaved
 from dd_lightning.learner.state.entries import stepped_by
 
-CHECKS: Sequence[Any] = (Outsiders, Unsaved, FirstPass, Uploaded)  # on rank 0
+CHECKS: Sequence[Any] = (Outsiders, Unsaved, FirstPass)  # on rank 0
 
 
 class TrainingWatch:
@@ -52,14 +52,6 @@ class TrainingWatch:
     def after_merges(self) -> None:
         for check in self._checks:
             check.run(check.after_merges)
-
-    def after_finish(self) -> None:
-        for check in self._checks:
-            check.run(check.after_finish)
-
-    def before_leave(self) -> None:
-        for check in self._checks:
-            check.run(check.before_leave)
 
     def close(self) -> None:
         """Remove the hooks, and let go of the model."""

@@ -43,11 +43,17 @@ class DownloadingLink(LearnerLink):
 
     _lacking: dict[int, Version] | None = None  # from the release on
     is_released = False  # then a failure ends only the download
+    stays = False  # after the release, since the learner may have a result to hand in
+
+    def stay_no_longer(self) -> None:
+        """The result is handed in, or there is none."""
+        self.stays = False
 
     def receive(self, message: Message, payload: Any, now: float) -> None:
         is_current = self.phase == ATTACHED and getattr(message, "generation", 0) == self.generation
         lacks = getattr(message, "lacks", ()) if self._lacking is None else self._lacking
-        if is_current and isinstance(message, Released) and lacks:
+        stays = self.stays and isinstance(message, Released) and not message.stopped
+        if is_current and isinstance(message, Released) and (lacks or stays):
             self._heard_s = now
             if self._lacking is None:  # the syncer repeats the release
                 self._lacking = dict(enumerate(message.lacks))
@@ -56,7 +62,7 @@ class DownloadingLink(LearnerLink):
                 self._uploads.clear()
                 self._actions.append(Deliver(message))
                 self._ask(self._lacking, now)
-            else:
+            elif self._lacking:
                 self.send(FragmentWanted(generation=0, fragment=min(self._lacking)))
             return
         if is_current and isinstance(message, Released) and self._lacking == {}:
@@ -77,7 +83,7 @@ class DownloadingLink(LearnerLink):
         self._end_if_detached()
 
     def _ask(self, lacking: dict[int, Version], now: float) -> None:
-        self._connect_by_s = now + PATIENCE * self._first_values_s
+        self._connect_by_s = now + PATIENCE * self._first_values_s if lacking else None
         if lacking:
             self.send(FragmentWanted(generation=0, fragment=min(lacking)))
 

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import functools
+import threading
+
 import lightning.pytorch as pl
 import pytest
 import torch
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
+from dd_lightning.commands import export
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
 from tests.socket_run import run_over_sockets
 from tests.support import stateful as s
-from tests.trainers import QUIET, Regression, loader, values
+from tests.trainers import QUIET, WAIT_S, Regression, loader, values
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 REPLACED, NOT_UPLOADED = "were replaced after its last step", "changed after this learner's last"
@@ -67,8 +71,9 @@ def test_weights_that_an_early_stop_restores_are_not_uploaded(tmp_path, caplog, 
         fill(module)
 
     result, seen = fit(tmp_path, kind(), pl.callbacks.LambdaCallback(**{hook: restore_best}))
-    torch.testing.assert_close(result.export()[0], seen[7])
-    assert len(seen) == 10 and REPLACED in caplog.text and REPLACED in result.said
+    torch.testing.assert_close(result.export("--merged")[0], seen[7])
+    assert all((tensor == 100).all() for tensor in result.export()[0].values())
+    assert len(seen) == 10 and REPLACED not in caplog.text
     (ledger,) = [row for row in result.tape if row["event"] == "ledger"]
     (account,) = ledger["fragments"]
     assert account["merged"] == 8 * 4 and account["lost"] == account["processed"] - 8 * 4
@@ -90,13 +95,76 @@ def test_weights_that_are_swapped_back_before_an_early_stop_are_uploaded(tmp_pat
     assert REPLACED not in caplog.text and NOT_UPLOADED not in caplog.text
 
 
-def test_what_changes_after_the_last_upload_is_named(tmp_path, caplog):
+@pytest.mark.parametrize("hook", ["on_train_end", "on_fit_end"])
+def test_the_export_is_the_model_that_fit_leaves(tmp_path, caplog, hook):
+    def calibrate(*_):
+        module.threshold.fill_(7.0)
+        module.register_buffer("classes", torch.arange(3))
+
     module = Regression()
     module.register_buffer("threshold", torch.tensor(0.0))
-    calibrate = pl.callbacks.LambdaCallback(on_train_end=lambda *_: module.threshold.fill_(7.0))
-    result, seen = fit(tmp_path, module, calibrate)
+    result, seen = fit(tmp_path, module, pl.callbacks.LambdaCallback(**{hook: calibrate}))
+    torch.testing.assert_close(result.export()[0], module.state_dict(), atol=0, rtol=0)
+    torch.testing.assert_close(result.export("--merged")[0], seen[-1])
+    assert NOT_UPLOADED not in caplog.text and REPLACED not in caplog.text
+
+
+def test_a_result_that_is_cut_off_or_damaged_is_refused(tmp_path):
+    swap = pl.callbacks.LambdaCallback(on_train_end=lambda _, module: fill(module))
+    result, seen = fit(tmp_path, Regression(), swap)
+    file = tmp_path / "syncer" / "result"
+    whole = file.read_bytes()
+    for bad in (whole[:-20], whole[:-20] + b"x" + whole[-19:], whole.partition(b"\n")[0]):
+        file.write_bytes(bad)
+        with pytest.raises(ValueError, match="--merged"):
+            result.export()
+    torch.testing.assert_close(result.export("--merged")[0], seen[-1])
+
+
+def test_a_model_that_loses_tensors_at_the_end_is_not_exported(tmp_path, caplog):
+    module = Regression()
+    module.register_buffer("threshold", torch.tensor(0.0))
+    remove = pl.callbacks.LambdaCallback(on_train_end=lambda *_: delattr(module, "threshold"))
+    result, seen = fit(tmp_path, module, remove)
     torch.testing.assert_close(result.export()[0], seen[-1])
-    assert f" threshold {NOT_UPLOADED}" in caplog.text and REPLACED not in caplog.text
+    assert f" threshold {NOT_UPLOADED}" in caplog.text
+
+
+@pytest.mark.parametrize("first", ["long", "short"])
+@pytest.mark.parametrize("changes", [("long", "short"), ("short",)])
+def test_the_learner_that_has_trained_most_gives_the_model(tmp_path, capsys, first, changes):
+    modules = {"long": Regression(), "short": Regression()}
+    together = threading.Barrier(2)
+    has_ended = threading.Event()
+
+    def learner(name, address):
+        steps = []
+
+        def step(trainer, *_):
+            steps.append(None)
+            if len(steps) == 1:
+                together.wait(WAIT_S)
+            trainer.should_stop = len(steps) >= 9 if name == first else has_ended.wait(0.02)
+
+        def swap(_, module):
+            if name in changes:
+                module.net[0].bias.data.fill_(len(steps))
+
+        hooks = pl.callbacks.LambdaCallback(on_train_batch_end=step, on_train_end=swap)
+        tokens = 10_000 if name == "long" else 1
+        strategy = DecoupledDiLoCoStrategy(address, name, data="seed", tokens=lambda _: tokens)
+        trainer = pl.Trainer(**QUIET, strategy=strategy, max_steps=900, callbacks=[hooks])
+        trainer.fit(modules[name], loader(rows=4000, shuffle=True), loader(rows=4))
+        has_ended.set()
+
+    algorithm = {"fragments": 1, "sync_every": 6, "quorum": 1}
+    config = SyncerConfig.load({"algorithm": algorithm, "learners": 2})
+    learners = [functools.partial(learner, name) for name in modules]
+    result = s.Result(tmp_path, [], run_over_sockets(tmp_path, config, *learners))
+    expected = values(modules["long"]) if "long" in changes else result.export("--merged")[0]
+    torch.testing.assert_close(result.export()[0], expected, atol=0, rtol=0)
+    export.main([str(tmp_path), "--format", "state_dict"])
+    assert ("at learner long," in capsys.readouterr().out) == ("long" in changes)
 
 
 def loop(folder, before_end, after_step=lambda model: None, **algorithm):
