@@ -30,6 +30,7 @@ from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.checksums import is_sound
 from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL, naming_errors, remove_partials, replacing, sync_folder
+from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.errors import CheckpointRefused
 from dd_lightning.stored.learner_state import STATE_VERSION, migrate_learner_state
 
@@ -357,7 +358,7 @@ def first_whole(paths: Iterable[Path], is_whole: Callable[[Path], bool]) -> Path
 
 def take_out(checkpoint: dict[str, Any], learner: str) -> dict[str, Any]:
     """Our state of a file that was just read; empty in one of plain Lightning's. Of another
-    learner's the random states are left out, with a warning.
+    learner's, the random states and the place in the data are left out.
 
     Raises:
         ValueError: a newer version wrote it.
@@ -369,16 +370,26 @@ def take_out(checkpoint: dict[str, Any], learner: str) -> dict[str, Any]:
             f"reads up to {STATE_VERSION}: resume with the version that wrote it."
         )
     state = migrate_learner_state(state)
-    if state and state.get("learner") != learner:
-        warnings.warn(
+    if is_of_another(state, learner):
+        tell(
             f"the checkpoint was written by learner {state.get('learner')!r} and is loaded by "
-            f"{learner!r}: random states are not taken from it, since two learners would draw the "
-            "same masks.",
-            stacklevel=2,
+            f"{learner!r}, which keeps its own random states and its own place in the data"
         )
-        of_randomness = ("rng", RNG_OF_RANKS, ORDER)
-        state = {key: value for key, value in state.items() if key not in of_randomness}
+        own = ("rng", RNG_OF_RANKS, ORDER, "data_position")
+        state = {key: value for key, value in state.items() if key not in own}
     return state
+
+
+def is_of_another(state: Mapping[str, Any], learner: str) -> bool:
+    """Return whether another learner has saved this state."""
+    return bool(state) and state.get("learner") != learner
+
+
+def forget_place(checkpoint: dict[str, Any], datamodule: Any) -> None:
+    """Remove the states of the data module and of the loaders from a Trainer's checkpoint."""
+    checkpoint.pop(type(datamodule).__qualname__, None)
+    loop = checkpoint.get("loops", {}).get("fit_loop", {})
+    loop.get("state_dict", {}).pop("combined_loader", None)
 
 
 def steps_of(checkpoint: Mapping[str, Any], is_automatic: bool) -> int:

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import logging
 import os
 import re
 import shutil
+import sys
 import threading
 import warnings
 import zlib
@@ -24,9 +26,11 @@ from typing import Any
 from dd_lightning.files import is_url, remove_partials, replacing, write_atomically
 from dd_lightning.host.locks import try_lock
 from dd_lightning.learner.announcement import tell
+from dd_lightning.learner.data.preparing import note_own
 from dd_lightning.learner.data.slots import ask_run
 from dd_lightning.learner.errors import CheckpointRefused
 from dd_lightning.learner.options import Options
+from dd_lightning.learner.urls import Url
 from dd_lightning.stored.learner_state import migrate_mark
 
 log = logging.getLogger(__name__)
@@ -38,6 +42,11 @@ MOST_RUNS = 16  # in a mark; an earlier run may be resumed after a new one was s
 MOST_NAMED = 4  # paths in a learner's first lines
 ASK_S = 3.0  # the longest wait for a syncer that may be gone
 LOCK_S = 10.0  # the longest wait for a mark
+SHARED_NAME = (
+    "several learners save under this name, and all but one do so in a folder learner-ID. A script "
+    "that reads, moves or deletes the file must take its path from `dd_lightning.own_path`"
+)
+Place = Path | Url
 Runs = dict[str, list[str]]  # each run's learners, the owner first; "" is a run not known yet
 _thread = threading.local()  # learners can be threads
 
@@ -48,20 +57,47 @@ def folder_name(learner: str) -> str:
     return name if name.strip(".") else name.replace(".", "%2E")
 
 
-def own_path(path: str | os.PathLike[str]) -> Path:
+def own_path(path: str | os.PathLike[str]) -> Any:
     """Return this learner's place for a file that the script itself writes and reads::
 
         torch.save(state, dd_lightning.own_path("last.pt"))
 
     It is the path itself, unless another learner of the run has asked for that first. Each place
-    begins with the file that the path had before the run. One rank may call it. Before a strategy
-    or `Learner` is in use, it goes by DD_SYNCER and DD_LEARNER.
+    on a disk begins with the file that the path had before the run. One rank may call it. Before a
+    strategy or `Learner` is in use, it goes by DD_SYNCER and DD_LEARNER.
+
+    Returns:
+        A `Path`, or a string for a URL.
     """
-    return Path((Places.latest() or Places.begin(Options.of())).to_save(path, is_read=True))
+    note_own()
+    own = (Places.latest() or Places.begin(Options.of())).to_save(path, is_read=not is_url(path))
+    return own if is_url(own) else Path(own)
+
+
+def explain_missing(error: BaseException | None) -> None:
+    """Name `own_path` in the error of a script that misses a file which several learners save."""
+    places = Places.latest()
+    if places is None or not isinstance(error, FileNotFoundError) or SHARED_NAME in str(error):
+        return
+    with contextlib.suppress(CheckpointRefused):
+        if places.is_shared(error.filename):
+            error.strerror = f"{error.strerror} ({SHARED_NAME})"
+
+
+@functools.cache
+def explain_uncaught() -> None:
+    """Apply `explain_missing` to an error that ends the script, as after its training."""
+    show = sys.excepthook
+
+    def explain(kind: type[BaseException], error: BaseException, trace: Any) -> None:
+        explain_missing(error)
+        show(kind, error, trace)
+
+    sys.excepthook = explain
 
 
 class Places:
-    """One learner's places. URLs stay as they are, and so does every path without a syncer.
+    """One learner's places, on disks and at URLs. Without a syncer, every path stays as it is.
 
     Args:
         ask_s: how long to ask the syncer for the run's id, where a mark may be an earlier run's.
@@ -73,8 +109,8 @@ class Places:
         self._own = f"learner-{folder_name(options.identity.learner)}"
         self.used: list[str] = []  # the files and folders that it has chosen
         self._run = ""  # its id, once it is known
-        self._claimed: set[tuple[Path, str]] = set()  # since the last join
-        self._earlier: dict[Path, int] = {}  # what earlier runs left in its folders, with its time
+        self._claimed: set[tuple[Place, str]] = set()  # since the last join
+        self._earlier: dict[Place, str] = {}  # what earlier runs left in its folders, with its time
         _thread.places = self
 
     @staticmethod
@@ -123,7 +159,8 @@ class Places:
         """Give Lightning's CSVLogger or TensorBoardLogger a folder that no other learner uses."""
         if not hasattr(logger, "_get_next_version") or not self._applies(logger.root_dir):
             return
-        while logger._version is None:  # copies that start together find the same next version
+        # Copies that start together find the same next version.
+        while logger._version is None and not is_url(logger.root_dir):
             try:
                 _whole(logger.log_dir).mkdir(parents=True)
                 self._note(logger.log_dir)
@@ -162,7 +199,7 @@ class Places:
         if own == whole:
             return path
         own.parent.mkdir(parents=True, exist_ok=True)
-        return own
+        return own if isinstance(own, Path) else str(own)
 
     @contextlib.contextmanager
     def saving(self, path: Any) -> Iterator[Any]:
@@ -171,7 +208,7 @@ class Places:
         own = self.to_save(path)
         with contextlib.ExitStack() as stack:
             mark = self._applies(path) and _mark(_whole(path).parent, _whole(path).name)
-            if mark and own is path and os.access(mark, os.W_OK):
+            if isinstance(mark, Path) and own is path and os.access(mark, os.W_OK):
                 with contextlib.suppress(OSError):
                     stack.enter_context(_locked(mark))
             yield own
@@ -182,19 +219,34 @@ class Places:
         is_saved = own and own != _whole(path) and own.exists() and not self.is_earlier(own)
         return str(own) if is_saved else path
 
-    def is_earlier(self, path: Path) -> bool:
+    def is_shared(self, path: Any) -> bool:
+        """Return whether this learner and another one save under this path."""
+        if not self._applies(path):
+            return False
+        whole = _whole(path)
+        marks = (_read(whole.parent, name) for name in (whole.name, ""))
+        return any(
+            self._own in writers and len(writers) > 1 for runs in marks for writers in runs.values()
+        )
+
+    def is_earlier(self, path: Place) -> bool:
         """Return whether an earlier run has left this file in the folder `learner-ID`."""
-        return self._earlier.get(_whole(path)) == path.lstat().st_mtime_ns
+        whole = _whole(path)
+        return whole in self._earlier and self._earlier[whole] == _written(whole)
 
     def _note(self, path: Any) -> None:
         if len(self.used) < MOST_NAMED and str(path) not in self.used:
             self.used.append(str(path))
 
     def _applies(self, path: Any) -> bool:
-        is_local = isinstance(path, str | os.PathLike) and not is_url(path)
-        return is_local and bool(self.options.identity.syncer)
+        is_path = isinstance(path, str | os.PathLike)
+        return (
+            is_path
+            and bool(self.options.identity.syncer)
+            and (not is_url(path) or Url.is_store(path))
+        )
 
-    def _find(self, path: Path, saves: bool) -> Path | None:
+    def _find(self, path: Any, saves: bool) -> Place | None:
         """Return the place by the nearest mark that names this learner; None if there is none.
 
         A folder's mark does not place a new file, since that may have only one writer.
@@ -218,7 +270,7 @@ class Places:
                 return path if is_first else own
         return None
 
-    def _claim(self, folder: Path, name: str, is_read: bool = False) -> bool:
+    def _claim(self, folder: Place, name: str, is_read: bool = False) -> bool:
         """Add this learner to those that write to a path, and return whether it is the first."""
         self._which(_read(folder, name))  # it may ask the syncer, which nobody is to wait for
         try:
@@ -229,7 +281,7 @@ class Places:
                 if is_new:
                     writers = [*writers, self._own]
                 runs[self._run or run] = writers
-                if is_new and is_read:
+                if is_new and is_read and isinstance(folder, Path):
                     self._pass_on(folder / name, is_first=len(writers) == 1)
         except OSError as error:
             log.warning("other learners may write to %s too: %s", folder / name, error)
@@ -239,7 +291,7 @@ class Places:
             own = folder / self._own / name
             tell(f"{writers[0]} writes {folder / name}, so this learner uses {own}")
             if is_new:
-                self._earlier |= {entry: entry.lstat().st_mtime_ns for entry in own.glob("*")}
+                self._earlier |= {entry: _written(entry) for entry in own.glob("*")}
         return writers[0] == self._own
 
     def _pass_on(self, path: Path, is_first: bool) -> None:
@@ -282,8 +334,14 @@ class Places:
         return list(runs)[-1] if is_shared else ""
 
 
-def _whole(path: Any) -> Path:
+def _whole(path: Any) -> Place:
+    if isinstance(path, Url) or is_url(path):
+        return Url.of(str(path))
     return Path(os.path.abspath(os.path.expanduser(path)))
+
+
+def _written(path: Place) -> str:
+    return path.version() if isinstance(path, Url) else str(path.lstat().st_mtime_ns)
 
 
 def _stamp(path: Path) -> str:
@@ -291,18 +349,20 @@ def _stamp(path: Path) -> str:
     return f"{path.stat().st_mtime_ns} {path.stat().st_size}" if path.is_file() else ""
 
 
-def _mark(folder: Path, name: str) -> Path:
+def _mark(folder: Any, name: str) -> Any:
     return folder / MARKS / f"{name}.txt"
 
 
-def _read(folder: Path, name: str) -> Runs:
+def _read(folder: Place, name: str) -> Runs:
     """Read a mark. Each line has a run's id and its writers, with tabs between them."""
-    text = migrate_mark(_verified(_mark(folder, name)), folder, name, folder_name)
+    text = _verified(_mark(folder, name))
+    if isinstance(folder, Path):
+        text = migrate_mark(text, folder, name, folder_name)
     lines = (line.split("\t") for line in text.splitlines())
     return {run: writers for run, *writers in lines if writers}
 
 
-def _verified(mark: Path) -> str:
+def _verified(mark: Place) -> str:
     """Return a mark's text without its header; "" if there is no mark.
 
     Raises:
@@ -328,15 +388,16 @@ def _header(text: str) -> str:
 
 
 @contextlib.contextmanager
-def _changing(folder: Path, name: str) -> Iterator[Runs]:
+def _changing(folder: Place, name: str) -> Iterator[Runs]:
     mark = _mark(folder, name)
-    with _locked(mark):
+    with mark.locked(LOCK_S) if isinstance(mark, Url) else _locked(mark):
         runs = _read(folder, name)
         yield runs
         lines = ["\t".join([run, *writers]) + "\n" for run, writers in runs.items()]
         text = "".join(lines[-MOST_RUNS:])
         if text != _verified(mark):
-            write_atomically(mark, f"{_header(text)}\n{text}")
+            write = Url.write_text if isinstance(mark, Url) else write_atomically
+            write(mark, f"{_header(text)}\n{text}")
 
 
 @contextlib.contextmanager

@@ -28,7 +28,7 @@ from dd_lightning.learner.announcement import log_remark
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.cuts import CutRecorder, ShardFiles
 from dd_lightning.learner.data.dividing import for_training
-from dd_lightning.learner.data.preparing import SharedData
+from dd_lightning.learner.data.preparing import SharedData, note_own
 from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.slots import ask_slot
 from dd_lightning.learner.data.watched import has_indices
@@ -282,6 +282,7 @@ class LearnerHooks(Strategy):
 
     @property
     def _slot(self) -> DataSlot:
+        note_own()
         if self._only_searches or not self.identity.syncer:
             return DataSlot(0, 1)
         if self._session is None and not (self._may_join and self._is_fitting):
@@ -397,7 +398,6 @@ class LearnerHooks(Strategy):
         return for_training(loader, options, self._slot, copies=True)
 
     def _before_start_hooks(self) -> None:
-        self._shared_data.begin_training()
         self._joined.streams.make_common()
         has_hooks = trainer_late.has_start_hooks(self._trainer)
         if self.group is not None:  # a script may give a callback to one rank only
@@ -412,7 +412,6 @@ class LearnerHooks(Strategy):
         """Go on where the checkpoint or the other learners are."""
         super().on_train_start()
         if not self._is_training:
-            self._shared_data.begin_training()
             if self._session is not None:  # a search in the middle of a fit
                 self._session.copies.settle()
                 self._joined.pause()
@@ -439,8 +438,6 @@ class LearnerHooks(Strategy):
                 log_remark(remark)
                 learner._say(remark)
         self._loops.first_batch = trainer_place.go_on(trainer, learner)
-        for text in self._shared_data.warnings:
-            learner._warn(text)
         learner.announcement.epoch = trainer.current_epoch
         for config in trainer.lr_scheduler_configs:
             if has_negative_length(config.scheduler):
@@ -744,6 +741,8 @@ class LearnerHooks(Strategy):
         if self._trainer.state.fn not in (None, TrainerFn.FITTING):  # only the weights are used
             checkpoint.pop(checkpoints.CHECKPOINT_KEY, None)
         self._restored = checkpoints.take_out(checkpoint, self.identity.learner)
+        if checkpoints.is_of_another(self._restored, self.identity.learner):
+            checkpoints.forget_place(checkpoint, self._trainer.datamodule)
         self._restored_step = checkpoints.steps_of(checkpoint, self._automatic)
         self._data_restored = trainer_place.changes_datamodule(self._trainer, checkpoint)
         return checkpoint

@@ -48,7 +48,7 @@ from dd_lightning.learner.exchange.joining import Joining
 from dd_lightning.learner.exchange.last_download import LastDownload
 from dd_lightning.learner.exchange.logged import LoggedValues
 from dd_lightning.learner.exchange.result import Result
-from dd_lightning.learner.folders import Places
+from dd_lightning.learner.folders import Places, explain_missing, explain_uncaught
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.group_session import Session
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
@@ -496,6 +496,7 @@ class Learner(Pacing):
             former._cannot_join = interrupts.REPLACED
         interrupts.JOINED.learners[options.identity] = self
         interrupts.forget_state(self.optimizers)
+        explain_uncaught()
         Places.of(options).joined(self.welcome.run_id)
         self._place(session, earlier)
         self._batch_size = joining.batch_size
@@ -892,6 +893,7 @@ class Learner(Pacing):
 
         A `Terminated` gets the exit code that tells a scheduler whether the learner is moved.
         """
+        explain_missing(error)
         session = self.session
         if session is None:
             return

@@ -119,7 +119,8 @@ class DecoupledDiLoCoStrategy(CombinedStrategy):
         start_epoch: A learner that joins late begins at the `current_epoch` of the "run", or at
             "zero". "auto" means "run", unless the script seems to wait for a particular epoch.
         prepare_data: Copies of the script in one folder call this hook "once" between them, as
-            DDP's ranks do, or "each" in turn. "auto" means "once" if their calls seem equal.
+            DDP's ranks do, or "each" in turn. "auto" means "once" if their command lines are equal
+            and the hook sets no attribute.
 
     Raises:
         ValueError: An argument has a value that is not allowed.

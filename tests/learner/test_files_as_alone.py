@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import random
 import shutil
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import fsspec
 import lightning.pytorch as pl
 import pytest
 import torch
 from lightning.fabric import Fabric
 
+from dd_lightning import own_path
 from dd_lightning.learner import Options
 from dd_lightning.learner.errors import NotARun
 from dd_lightning.learner.folders import Places
@@ -22,7 +26,7 @@ from tests.draws import each_seed
 from tests.memory_syncer import memory_syncers
 from tests.support.drawn_files import Copy, Files
 from tests.support.loops import ADDRESS, Net
-from tests.trainers import QUIET, WAIT_S, Regression, loader
+from tests.trainers import QUIET, WAIT_S, Regression, loader, run_threads
 
 pytestmark = [
     pytest.mark.integration,
@@ -114,6 +118,99 @@ def test_a_restarted_learner_finds_its_file_and_one_of_a_new_run_finds_the_path(
     assert places("1").to_load("last.pt") == "last.pt"
     save("0", "second", "last.pt", "new")
     assert places("1").to_load("last.pt") == "last.pt"
+
+
+@pytest.fixture(params=["memory", "local"])
+def bucket(request, tmp_path):
+    return f"memory://{uuid.uuid4().hex}" if request.param == "memory" else f"local://{tmp_path}/b"
+
+
+def test_learners_that_come_at_once_get_places_of_their_own_at_a_url(start, bucket):
+    def save(name):
+        places(name, "run")
+        found[name] = own_path(f"{bucket}/last.pt")
+        with fsspec.open(found[name], "w") as file:
+            file.write(name)
+
+    found = {}
+    run_threads(*(lambda name=name: save(name) for name in "012"))
+    assert list(found.values()).count(f"{bucket}/last.pt") == 1
+    for name in "012":
+        with fsspec.open(places(name, "run").to_load(f"{bucket}/last.pt"), "r") as file:
+            assert file.read() == name
+    assert places("1", "run").to_save(f"{bucket}/1/last.pt") == f"{bucket}/1/last.pt"
+    assert places("1", "run").to_load("https://127.0.0.1:1/a.pt") == "https://127.0.0.1:1/a.pt"
+
+
+class Counting(pl.LightningDataModule):
+    """Its stream keeps its place in the checkpoint."""
+
+    class Stream(torch.utils.data.IterableDataset):
+        place = 0
+
+        def __iter__(self):
+            for sample in loader(rows=400).dataset:
+                self.place += 1
+                yield sample
+
+    def __init__(self):
+        super().__init__()
+        self.stream = self.Stream()
+        self.loaded = None
+
+    def train_dataloader(self):
+        return torch.utils.data.DataLoader(self.stream, 4)
+
+    def state_dict(self):
+        return {"place": self.stream.place}
+
+    def load_state_dict(self, state):
+        self.loaded = state["place"]
+
+
+def fit_until(name, batches, folder, last=None):
+    """Return the data module of a learner that stops after so many batches."""
+
+    def stop(trainer, *_):
+        seen.append(None)
+        trainer.should_stop = len(seen) >= batches
+
+    seen = []
+    saver = pl.callbacks.ModelCheckpoint(folder, save_last=True, every_n_train_steps=1)
+    callbacks = [saver, pl.callbacks.LambdaCallback(on_train_batch_end=stop)]
+    settings = QUIET | {"max_steps": 90, "enable_checkpointing": True, "callbacks": callbacks}
+    strategy = DecoupledDiLoCoStrategy(ADDRESS, name, data="none")
+    pl.Trainer(**settings, strategy=strategy).fit(Regression(), data := Counting(), ckpt_path=last)
+    return data
+
+
+@pytest.mark.filterwarnings(EARLIER_FILES, "ignore:You're resuming|The dirpath has changed")
+@pytest.mark.filterwarnings("ignore:When using an `IterableDataset`|.*same batches")
+def test_a_learner_takes_its_place_only_from_its_own_checkpoint_at_a_url(start, bucket):
+    start("run")
+    last = f"{bucket}/last.ckpt"
+    fit_until("0", 9, bucket)
+    second = fit_until("1", 3, bucket, last)
+    assert second.loaded is None and second.stream.place <= 4 * 4
+    saved = torch.load(fsspec.open(f"{bucket}/learner-1/last.ckpt").open())["Counting"]["place"]
+    assert fit_until("1", 1, bucket, last).loaded == saved <= 4 * 4
+
+
+def test_a_script_that_misses_its_checkpoint_is_told_of_own_path(start):
+    def save_and_remove(trainer, _):
+        trainer.save_checkpoint("saved/epoch.ckpt")
+        os.remove("saved/epoch.ckpt")
+
+    def fit(name):
+        remove = pl.callbacks.LambdaCallback(on_train_epoch_end=save_and_remove)
+        settings = QUIET | {"max_epochs": 1, "callbacks": [remove]}
+        trainer = pl.Trainer(**settings, strategy=DecoupledDiLoCoStrategy(ADDRESS, name))
+        trainer.fit(Regression(), loader(rows=8))
+
+    start("run")
+    fit("0")
+    with pytest.raises(FileNotFoundError, match=r"own_path.*saved/epoch\.ckpt"):
+        fit("1")
 
 
 def test_a_run_keeps_its_places_although_another_was_started_by_mistake(start):

@@ -139,13 +139,12 @@ def test_ranks_go_on_with_their_own_random_states():
         assert torch.equal(before, torch.get_rng_state()) and "rng" not in mine
 
 
-def test_a_newer_state_is_refused_and_anothers_warned_of():
+def test_a_newer_state_is_refused_and_anothers_gives_no_place():
     with pytest.raises(ValueError, match=r"version 8.*reads up to 7"):
         own_checkpoint.take_out({KEY: {"version": 8, "learner": "0"}}, "0")
     foreign = {"version": 1, "learner": "1", "rng": {}, RNG_OF_RANKS: [{}], "step": 3}
-    with pytest.warns(UserWarning, match="'1' and is loaded by '0'"):
-        found = own_checkpoint.take_out({KEY: foreign}, "0")
-    assert found["step"] == 3 and not found.keys() & {"rng", RNG_OF_RANKS}
+    found = own_checkpoint.take_out({KEY: foreign | {"data_position": 3}}, "0")
+    assert found["step"] == 3 and not found.keys() & {"rng", RNG_OF_RANKS, "data_position"}
     own_checkpoint.begin_rng(found, 1, 2)  # nothing to restore, and nothing to say
 
 

@@ -93,7 +93,7 @@ class LearnerData:
         restart = None
         if self._is_restarted:
             restart = Restart(
-                saved=saved,
+                saved=known if self._has_foreign_checkpoint else saved,
                 position=known,
                 is_in_todays_batches=bool(
                     options.batch_size and earlier.restored.get("batch_size")
@@ -154,7 +154,13 @@ class LearnerData:
             parts.append(getattr(loader, "dataset", None))
         has_state = any(hasattr(part, "load_state_dict") for part in parts)
         is_skipping = any(getattr(part, "skip_batches", 0) for part in parts)  # accelerate's
-        return is_skipping or (has_state and self._earlier.has_checkpoint)
+        is_dropped = self.position.is_trainers and self._has_foreign_checkpoint
+        return is_skipping or (has_state and self._earlier.has_checkpoint and not is_dropped)
+
+    @property
+    def _has_foreign_checkpoint(self) -> bool:
+        learner = self._adapter.options.identity.learner
+        return checkpoints.is_of_another(self._earlier.restored, learner)
 
     def _draw_of(
         self,

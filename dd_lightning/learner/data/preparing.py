@@ -10,25 +10,26 @@ import atexit
 import contextlib
 import functools
 import hashlib
+import itertools
 import logging
 import os
+import sys
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
 from contextvars import ContextVar
 from pathlib import Path
+from types import ModuleType
 from typing import IO, Any, NamedTuple
 
 import torch
+from torch.nn.parameter import is_lazy
 
 from dd_lightning.host.locks import are_supported, could_lock, lock, try_lock, unlock
 from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.checkpoints import packed, restore_rng, rng_states, unpacked
-from dd_lightning.learner.data.overwrites import before_first_overwrite
 from dd_lightning.learner.data.randomness import is_same_state
-from dd_lightning.learner.guesses.code import names_used
-from dd_lightning.learner.guesses.prepare_inputs import inputs_digest
 from dd_lightning.lightnings import PACKAGES
 from dd_lightning.scheduler import RUN_CONFIG
 
@@ -39,21 +40,25 @@ MOST_WAIT_S = 600.0  # between a preparing and a training copy; ranks wait 1800 
 IN_VAIN = "prepare_data runs while another learner reads its data, after a wait of %g s"
 PAUSES = (
     "this learner pauses, because another one's prepare_data may overwrite files that it reads. "
-    'To avoid that, let the hook skip files that exist, or pass prepare_data="once"'
+    'To avoid that, set attributes in `setup`, and pass prepare_data="once"'
 )
-BESIDE_OTHERS = (
-    "prepare_data runs while other learners in this folder train. They cannot pause in time for a "
-    "native library such as h5py: before it rewrites a file, delete that with `Path.unlink`"
+SKIPPED = (
+    "prepare_data is skipped, since another learner has run it here. If each copy prepares files "
+    'of its own, pass prepare_data="each"'
 )
-NOTICED_LATE = (
-    "its prepare_data began to rewrite {path} through a native library before the other learners "
-    "could pause, so they may have read a partial file. Let the hook skip files that exist, or "
-    'delete them first with `Path.unlink`, or pass prepare_data="once".'
-)
+DEPTH = 4  # of the containers and objects inside an attribute, in which a change is seen
+MOST_ITEMS = 200  # that are compared in each of them
 _calls: Counter[str] = Counter()  # of each hook in this process
 _ready = contextlib.ExitStack()  # locks that say, while this process lives, that its data is ready
 atexit.register(_ready.close)
 _is_in_block = ContextVar("is_in_block", default=False)  # a nested block must not wait
+_asked_for_own = ContextVar("asked_for_own", default=False)
+
+
+def note_own() -> None:
+    """Note that the script asks for this learner's own path or data. A hook that does so cannot
+    stand for the hook of another copy."""
+    _asked_for_own.set(True)
 
 
 @contextlib.contextmanager
@@ -80,8 +85,6 @@ def one_at_a_time() -> Iterator[None]:
 class _Locks(NamedTuple):
     """The lock files of the copies in one working directory."""
 
-    present: IO[bytes]  # shared by copies from their hook on
-    setting_up: IO[bytes]  # shared by copies between their hook and their training
     reading: IO[bytes]  # shared by copies that may be reading their data
     overwriting: IO[bytes]  # held by a copy that wants the others to stop reading
 
@@ -89,8 +92,7 @@ class _Locks(NamedTuple):
 class SharedData:
     """Orders one Trainer's calls of `prepare_data` with those of other copies of the script.
 
-    Copies call the hook in turn, or skip a call that a living copy has made. A copy that trains
-    goes on meanwhile, unless the hook is about to overwrite a file.
+    A copy skips a call that a living copy has made. Else it calls the hook, while the others pause.
 
     Args:
         mode: the option `prepare_data`.
@@ -98,7 +100,6 @@ class SharedData:
 
     def __init__(self, syncer: str = "", mode: str = "auto") -> None:
         self.is_preparing = False
-        self.warnings: list[str] = []  # for the run, which the learner joins later
         self._run = os.environ.get(RUN_CONFIG) or syncer
         self._mode = mode
         self._locks: dict[Path, _Locks] = {}
@@ -117,11 +118,6 @@ class SharedData:
         """Undo `guard_hook`. Lightning calls the hook on some ranks only."""
         if getattr(getattr(owner, "prepare_data", None), "func", None) == self._prepare:
             del vars(owner)["prepare_data"]
-
-    def begin_training(self) -> None:
-        """Let other copies call their hooks from now on."""
-        for locks in self._locks.values():
-            unlock(locks.setting_up)
 
     @contextlib.contextmanager
     def not_reading(self) -> Iterator[None]:
@@ -166,8 +162,6 @@ class SharedData:
                     self._locks[place] = _Locks(*(_open(place, name) for name in _Locks._fields))
                 self._call_or_skip(owner, folder)
                 for locks in self._locks.values():
-                    try_lock(locks.present, MOST_WAIT_S, shared=True)
-                    try_lock(locks.setting_up, MOST_WAIT_S, shared=True)
                     try_lock(locks.reading, MOST_WAIT_S, shared=True)
         finally:
             self.is_preparing = False
@@ -178,81 +172,91 @@ class SharedData:
         Such a copy holds a shared lock on the call's record. The record has the random generators
         from before and after the call, so that a copy which skips it can follow them.
         """
-        key = self._key(owner)
+        key = f"{type(owner).__qualname__} {'' if self._mode == 'once' else sys.argv}"
         _calls[key] += 1
         record = _ready.enter_context(_open(folder, f"{self._run} {key} call {_calls[key]}"))
-        attributes = dict(vars(owner))
-        if could_lock(record):
-            before = _generators()
-            for path in _call(owner, self._locks[folder]):
-                self.warnings.append(NOTICED_LATE.format(path=path))
+        if self._mode != "each" and not could_lock(record):
+            tell(SKIPPED)
+            record.seek(0)
+            _advance_generators(**unpacked(record.read()))
+            lock(record, shared=True)
+            return
+        before = _generators()
+        attributes = _attributes(owner)
+        _asked_for_own.set(False)
+        with _alone(self._locks[folder]):
+            owner.prepare_data()
+        is_for_all = not _asked_for_own.get() and _are_same(attributes, _attributes(owner))
+        if self._mode == "once" or (self._mode == "auto" and is_for_all):
             record.truncate(0)
             record.write(packed({"before": before, "after": _generators()}))
-        else:
-            tell("prepare_data is skipped, since another learner has run it here (prepare_data=)")
-            record.seek(0)
-            _advance_generators(owner, **unpacked(record.read()))
-        sets_nothing = all(
-            name in attributes and attributes[name] is value for name, value in vars(owner).items()
-        )
-        may_be_skipped = self._mode == "once" or (key and sets_nothing and key == self._key(owner))
-        if may_be_skipped:
             lock(record, shared=True)
         else:
             record.close()
 
-    def _key(self, owner: Any) -> str:
-        """Return what calls have in common that can stand for each other; "" if none can."""
-        if self._mode == "auto":
-            return inputs_digest(owner, "prepare_data")
-        return type(owner).__qualname__ if self._mode == "once" else ""
 
-
-def _call(owner: Any, locks: _Locks) -> list[str]:
-    """Call the hook, and return the files that it began to rewrite while others could read."""
-    if could_lock(locks.present):
-        owner.prepare_data()
-        return []
-
-    def stop_readers() -> None:
-        lock(locks.overwriting)
-        _take_from_others(locks.reading, "pause")
-        time.sleep(SETTLE_S)
-
+@contextlib.contextmanager
+def _alone(locks: _Locks) -> Iterator[None]:
+    """Keep the other copies from reading. Each stops at its next step, or before its first."""
+    lock(locks.overwriting)
     try:
-        _take_from_others(locks.setting_up, "have set up their data")
-        tell(BESIDE_OTHERS)
-        with before_first_overwrite(stop_readers) as noticed_late:
-            owner.prepare_data()
-        return noticed_late
+        if not try_lock(locks.reading):
+            tell("prepare_data waits until the other learners in this folder pause")
+            if not try_lock(locks.reading, MOST_WAIT_S):
+                log.warning(IN_VAIN, MOST_WAIT_S)
+            time.sleep(SETTLE_S)
+        yield
     finally:
         for file in locks:
             unlock(file)
 
 
-def _take_from_others(file: IO[bytes], awaited: str) -> None:
-    if not try_lock(file):
-        tell(f"prepare_data waits until the other learners in this folder {awaited}")
-        if not try_lock(file, MOST_WAIT_S):
-            log.warning(IN_VAIN, MOST_WAIT_S)
+def _attributes(owner: Any) -> list[Any]:
+    """Return the objects that a hook's owner holds, and those of its class and its module."""
+    own = {name: value for name, value in vars(owner).items() if name.strip("_") != "trainer"}
+    scopes = vars(type(owner)), getattr(owner.prepare_data, "__globals__", {})
+    outer = [value for scope in scopes for name, value in scope.items() if name[:2] != "__"]
+    values = list(own.values())
+    if isinstance(owner, torch.nn.Module):
+        values += [*owner.parameters(), *owner.buffers()]
+    return [*outer, *(part for value in values for part in _parts(value, DEPTH))]
+
+
+def _parts(value: Any, depth: int) -> Iterator[Any]:
+    """Yield a value and what it holds. A number stands for a length or a tensor's version."""
+    yield value
+    if isinstance(value, torch.Tensor):
+        yield 0 if is_lazy(value) or value.is_inference() else value._version
+    elif depth and not isinstance(value, type | ModuleType | logging.Logger):
+        is_container = isinstance(value, dict | list | tuple | set)
+        items = value if is_container else getattr(value, "__dict__", ())
+        yield len(items)
+        for item in itertools.islice(
+            items.values() if isinstance(items, dict) else items, MOST_ITEMS
+        ):
+            yield from _parts(item, depth - 1)
+
+
+def _are_same(before: list[Any], after: list[Any]) -> bool:
+    return len(before) == len(after) and all(
+        old is new or (type(old) is int and type(new) is int and old == new)
+        for old, new in zip(before, after, strict=True)
+    )
 
 
 def _generators() -> dict[str, Any]:
     return rng_states() | {"seed": torch.initial_seed()}
 
 
-def _advance_generators(owner: Any, before: dict[str, Any], after: dict[str, Any]) -> None:
+def _advance_generators(before: dict[str, Any], after: dict[str, Any]) -> None:
     """Leave the generators that a skipped hook uses as it has left them, for a split may follow.
 
-    A generator with a seed of this learner's own stays as it is, unless the hook seeds it.
+    If torch's has a seed of this learner's own, it stays as it is, unless the hook seeds it.
     """
     own = rng_states()
-    seeds_torch = before["seed"] != after["seed"]
-    seeds_others = seeds_torch or "seed" in names_used(owner, ("prepare_data",))
-    for name in ("python", "numpy", "torch"):
-        is_seeded = seeds_torch if name == "torch" else seeds_others
-        is_used = not is_same_state(before[name], after[name])
-        if is_used and (is_seeded or is_same_state(own[name], before[name])):
+    follows_torch = before["seed"] != after["seed"] or is_same_state(own["torch"], before["torch"])
+    for name in ("python", "numpy", *["torch"] * follows_torch):
+        if not is_same_state(before[name], after[name]):
             own[name] = after[name]
     restore_rng(own)
 

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dd_lightning.learner.comm import Runtime, SocketRuntime
+from dd_lightning.learner.data.preparing import note_own
 from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.group import of_rank_zero
@@ -40,6 +41,7 @@ def data_slot(
     Raises:
         CannotTakePart: No syncer answered in time.
     """
+    note_own()
     asked = Options.of(syncer, learner, **options)
     return _promise(asked, lambda: _ask_or_recall(asked))
 

@@ -15,6 +15,7 @@ from types import NoneType
 from typing import Any
 
 from dd_lightning.learner import checkpoints
+from dd_lightning.learner.data.preparing import note_own
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import of_rank_zero
 from dd_lightning.learner.lightning import (
@@ -98,6 +99,7 @@ def _is_learner(trainer: Any) -> bool:
 
 def _own_log_dir(trainer: Any) -> Any:
     """Return `log_dir`. Where no logger has a folder in it, it is marked when it is first used."""
+    note_own()
     folder = _ORIGINAL["log_dir"].fget(trainer)
     is_placed = hasattr(trainer.logger, "_get_next_version")
     if is_placed or not (_is_learner(trainer) and trainer.strategy.places_log_dir):

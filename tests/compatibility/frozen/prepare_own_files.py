@@ -1,4 +1,4 @@
-"""Each copy prepares the files that its config object or its id names."""
+"""Each copy prepares the files that its config object or its id names, with "each"."""
 
 import argparse
 from pathlib import Path
@@ -24,7 +24,8 @@ class Module(toy.Module):
 
 def main():
     (data := Data()).config = argparse.Namespace(file=f"text-{toy.me()}")
-    toy.trainer().fit(Module(), data)
+    strategy = toy.dd_lightning.DecoupledDiLoCoStrategy(data="seed", prepare_data="each")
+    toy.trainer(strategy=strategy).fit(Module(), data)
     toy.meet()
 
 

@@ -1,11 +1,7 @@
 """Copies of a script prepare their data in turn. Threads stand for the processes."""
 
-import ctypes
-import dataclasses
-import multiprocessing.resource_tracker
-import os
-import shutil
-import subprocess
+import argparse
+import sys
 import threading
 import time
 from pathlib import Path
@@ -14,13 +10,10 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from joblib.externals import loky
 from lightning.fabric import Fabric
 
 import dd_lightning
 from dd_lightning.learner.data import preparing
-from dd_lightning.learner.data.overwrites import before_first_overwrite
-from dd_lightning.learner.guesses.prepare_inputs import inputs_digest
 from tests.trainers import run_threads
 
 pytestmark = pytest.mark.unit
@@ -56,42 +49,57 @@ def test_no_copy_reads_while_another_calls_the_hook(per_node):
     assert events == ["in", "out"] * 3
 
 
-def write(config):
-    Path(config.file, os.environ.get("CORPUS", "")).touch()
+def calls_of_two_copies(hook, mode="auto", before_second=lambda: None):
+    class Data(torch.nn.Module):
+        prepare_data_per_node = True
+
+        def __init__(self):
+            super().__init__()
+            self.config = argparse.Namespace(words={})
+            self.net = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.LazyLinear(1))
+
+        def prepare_data(self):
+            calls.append(self)
+            hook(self)
+
+    calls = []
+    for _ in range(2):
+        preparing._calls.clear()  # as in a new process
+        shared = preparing.SharedData(mode=mode)
+        shared.guard_hook(data := Data())
+        data.prepare_data()
+        shared.close()
+        before_second()
+    return len(calls)
 
 
-@dataclasses.dataclass
-class Config:
-    file: object
+@pytest.mark.parametrize(
+    ("hook", "calls"),
+    [
+        (lambda data: Path("words").write_text(str(data.config)), 1),
+        (lambda data: setattr(data, "size", 3), 2),
+        (lambda data: setattr(data, "head", torch.nn.Linear(1, 1)), 2),
+        (lambda data: setattr(type(data), "size", 3), 2),
+        (lambda data: data.config.words.update(a=0), 2),
+        (lambda data: torch.nn.init.zeros_(data.net[0].weight), 2),
+        (lambda data: dd_lightning.own_path("words"), 2),
+    ],
+)
+def test_a_hook_is_skipped_unless_it_has_done_something_for_its_own_copy(hook, calls, monkeypatch):
+    monkeypatch.setattr("dd_lightning.learner.folders.Places.latest", lambda: None)
+    assert calls_of_two_copies(hook) == calls
 
 
-class OwnFile:
-    def __fspath__(self):
-        return os.environ["DD_LEARNER"]
+@pytest.mark.parametrize(("mode", "calls"), [("auto", 2), ("once", 1)])
+def test_a_copy_with_another_command_line_calls_the_hook(mode, calls, monkeypatch):
+    def change():
+        monkeypatch.setattr(sys, "argv", ["train.py", "--corpus", "web"])
+
+    assert calls_of_two_copies(lambda _: None, mode, change) == calls
 
 
-class Files:
-    def __init__(self, file="a", seed=0):
-        self.config, self.seed = Config(file), seed
-
-    def prepare_data(self):
-        self.download()
-
-    def download(self):
-        write(self.config)
-
-
-def test_calls_are_the_same_unless_something_that_the_hook_names_differs(monkeypatch):
-    def digest(**given):
-        return inputs_digest(Files(**given), "prepare_data")
-
-    monkeypatch.setenv("DD_LEARNER", "0")
-    first = digest()
-    monkeypatch.setenv("DD_LEARNER", "1")
-    assert digest(seed=1) == first != digest(file="b")
-    monkeypatch.setenv("CORPUS", "web")
-    assert digest() not in (first, "")
-    assert not digest(file=threading.Lock()) and not digest(file=OwnFile())
+def test_each_copy_calls_the_hook_if_that_is_asked_for():
+    assert calls_of_two_copies(lambda _: None, "each") == 2
 
 
 @pytest.mark.parametrize("loop", ["plain", "fabric"])
@@ -111,53 +119,6 @@ def test_blocks_do_not_overlap(loop):
     assert events == ["in", "out"] * 3
 
 
-def in_a_spawned_process():
-    worker = multiprocessing.get_context("spawn").Process(target=os.remove, args=["data/old"])
-    worker.start()
-    worker.join(60)
-
-
-def in_a_worker_of_joblib():
-    with loky.ProcessPoolExecutor(1) as pool:
-        pool.submit(os.remove, "data/old").result(60)
-
-
-def start_resource_tracker():
-    """From Python 3.14 on, the lock of a progress bar does so."""
-    tracker = multiprocessing.resource_tracker.ResourceTracker()
-    tracker.ensure_running()
-    tracker._stop()
-
-
-def in_a_thread():
-    run_threads(lambda: Path("data/old").write_text("new"))
-
-
-@pytest.mark.parametrize(
-    ("write", "overwrites"),
-    [
-        (lambda: Path("data/old").write_text("new"), True),
-        (lambda: torch.save(1, "data/old"), True),
-        (lambda: shutil.rmtree("data"), True),
-        (lambda: subprocess.run(["rm", "data/old"], check=True), True),
-        (in_a_thread, True),
-        (in_a_spawned_process, True),
-        (in_a_worker_of_joblib, True),
-        (start_resource_tracker, False),
-        (lambda: Path("data/old").read_text(), False),
-        (lambda: os.makedirs("data", exist_ok=True), False),
-        (lambda: (torch.save(1, "new"), torch.save(2, "new"), os.rename("new", "data/old")), False),
-    ],
-)
-def test_an_overwrite_is_noticed_while_the_file_is_whole(write, overwrites):
-    os.mkdir("data")
-    Path("data/old").write_text("old")
-    found = []
-    with before_first_overwrite(lambda: found.append(Path("data/old").read_text())):
-        write()
-    assert found == ["old"] * overwrites
-
-
 @pytest.mark.parametrize(("mode", "calls"), [("once", 1), ("each", 2), ("auto", 2)])
 def test_a_copy_that_waits_for_another_lets_it_prepare(mode, calls, monkeypatch, caplog):
     class Data:
@@ -173,7 +134,6 @@ def test_a_copy_that_waits_for_another_lets_it_prepare(mode, calls, monkeypatch,
         data = Data()
         shared.guard_hook(data)
         data.prepare_data()
-        shared.begin_training()
         return shared
 
     monkeypatch.setattr(preparing, "SETTLE_S", 0)
@@ -187,41 +147,45 @@ def test_a_copy_that_waits_for_another_lets_it_prepare(mode, calls, monkeypatch,
     assert "after a wait" not in caplog.text
 
 
-@pytest.mark.parametrize("deletes_first", [False, True])
-def test_a_native_rewrite_pauses_the_others_and_warns_if_that_was_late(deletes_first, monkeypatch):
+def test_a_training_copy_pauses_while_another_calls_the_hook(monkeypatch):
     class Data:
         prepare_data_per_node = True
 
         def prepare_data(self):
-            is_second = Path("rows").exists()
-            if deletes_first:
-                Path("rows").unlink(missing_ok=True)
-            file = ctypes.CDLL(None).creat(b"rows", 0o600)
-            os.write(file, b"rows")
-            assert not is_second or paused.wait(60)
-            os.close(file)
+            events.append("in")
+            time.sleep(0.05)
+            events.append("out")
 
-    def take_from_others(_, awaited):
-        if awaited == "pause":
-            paused.set()
-
-    paused = threading.Event()
-    monkeypatch.setattr(preparing, "SETTLE_S", 0)
-    monkeypatch.setattr(preparing, "_take_from_others", take_from_others)
-    copies = [preparing.SharedData(mode="each") for _ in range(2)]
-    for shared in copies:
-        data = Data()
-        shared.guard_hook(data)
+    def prepare():
+        shared = preparing.SharedData(mode="each")
+        shared.guard_hook(data := Data())
         data.prepare_data()
-        time.sleep(0.02)  # a tick of the clock that stamps files
-    for shared in copies:
+        return shared
+
+    def train():
+        shared = prepare()
+        is_training.set()
+        while len(events) < 4:
+            with shared.not_reading():
+                time.sleep(0.002)
+            assert events[-1] == "out"
         shared.close()
-    assert [len(shared.warnings) for shared in copies] == [0, not deletes_first]
+
+    monkeypatch.setattr(preparing, "SETTLE_S", 0)
+    events = []
+    is_training = threading.Event()
+    run_threads(train, lambda: is_training.wait(60) and prepare().close())
+    assert events == ["in", "out"] * 2
 
 
 class Draws(pl.LightningDataModule):
     def prepare_data(self):
         np.save("noise.npy", np.random.rand(5))
+
+
+class DrawsNothing(pl.LightningDataModule):
+    def prepare_data(self):
+        np.save("noise.npy", np.ones(5))
 
 
 class SeedsAndDraws(pl.LightningDataModule):
@@ -232,7 +196,7 @@ class SeedsAndDraws(pl.LightningDataModule):
 
 @pytest.mark.parametrize(
     ("kind", "seeds", "are_equal"),
-    [(Draws, (0, 0), True), (Draws, (0, 1), False), (SeedsAndDraws, (0, 1), True)],
+    [(Draws, (0, 0), True), (DrawsNothing, (0, 1), False), (SeedsAndDraws, (0, 1), True)],
 )
 def test_a_skipped_hook_leaves_learners_as_alike_as_it_would_have(
     kind, seeds, are_equal, tmp_path, monkeypatch
