@@ -199,6 +199,9 @@ class MemorySyncer:
     def _forget(self, action):
         self.merger.published[action.fragment].forget(action.version)
 
+    def _storeresult(self, action):
+        """Tests of the export have a real syncer."""
+
     def _relaystate(self, action):
         self._send(act.Send(action.session, action.message), action.payload)
 
