@@ -162,7 +162,7 @@ class Places:
         # Copies that start together find the same next version.
         while logger._version is None and not is_url(logger.root_dir):
             try:
-                _whole(logger.log_dir).mkdir(parents=True)
+                _whole(logger.log_dir).mkdir(parents=True, exist_ok=False)
                 self._note(logger.log_dir)
                 return
             except FileExistsError:
