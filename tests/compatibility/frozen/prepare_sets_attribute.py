@@ -50,7 +50,9 @@ def main():
 
 
 def check(first, second, log):
-    assert first and second and set(first + second) == set(toy.ALL)
+    # The batch before the crash is trained, but the crashed process reports nothing.
+    assert first and second and set(first + second) <= set(toy.ALL)
+    assert len(set(toy.ALL) - set(first + second)) in (0, 16)
 
 
 if __name__ == "__main__":
