@@ -130,7 +130,10 @@ class DealtLoader(Dealt):
         return max(1, keys // self.step) * self.step
 
     def length(self, whole: int) -> int:
-        return math.ceil(self._epoch / self.step) if self.is_for_training else whole
+        # A validation reads the whole loader, and may divide its sums by this length.
+        is_validating = self._has_validated and not torch.is_grad_enabled()
+        is_dealt = self.is_for_training and not is_validating
+        return math.ceil(self._epoch / self.step) if is_dealt else whole
 
     def assumed(self, position: int) -> Sequence[int]:
         if not 0 < self._epoch < math.inf:
@@ -169,6 +172,7 @@ class DealtLoader(Dealt):
     def saw(self, current: Pass) -> None:
         if not self.is_for_training:  # it is dealt from its next pass on, and keeps its length
             self.learners = 1
+        self._has_validated = False
         super().saw(current)
 
     def span(self, current: Pass, count: int) -> tuple[int, float]:

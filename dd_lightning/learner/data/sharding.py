@@ -92,10 +92,7 @@ def shard_dataset(data: Any, slot: DataSlot, workers: int = 0) -> Any:
         kind: Any = type(data)
         return kind({name: shard_dataset(split, slot) for name, split in data.items()})
     if hasattr(datasets, "IterableDataset") and isinstance(data, datasets.IterableDataset):
-        from datasets.distributed import split_dataset_by_node
-
-        part = split_dataset_by_node(data, slot.index, slot.count)
-        part._epoch = data._epoch  # a tensor: `set_epoch` of the whole reaches the part
+        part = _part_of_datasets_stream(data, slot)
     elif isinstance(data, IterableDataset):
         part = tar_shards.divide(data, slot.index, slot.count, own_rank()[1], workers)
         if part is None:
@@ -111,6 +108,30 @@ def shard_dataset(data: Any, slot: DataSlot, workers: int = 0) -> Any:
         )
     vars(part)[_MARK] = slot
     return part
+
+
+def _part_of_datasets_stream(stream: Any, slot: DataSlot) -> Any:
+    """Divide a stream of `datasets` by its files, unless that would change which samples it has."""
+    from datasets.distributed import split_dataset_by_node
+    from datasets.iterable_dataset import StepExamplesIterable
+
+    if _counts_samples(stream._ex_iterable):
+        samples = StepExamplesIterable(stream._ex_iterable, slot.count, slot.index)
+        part = copy_with(stream, _ex_iterable=samples)
+    else:
+        part = split_dataset_by_node(stream, slot.index, slot.count)
+    part._epoch = stream._epoch  # a tensor: `set_epoch` of the whole reaches the part
+    return part
+
+
+def _counts_samples(stage: Any) -> bool:
+    """Return whether a stream has a `skip` or a `take`, which would count anew in each part."""
+    from datasets.iterable_dataset import SkipExamplesIterable, TakeExamplesIterable
+
+    if isinstance(stage, SkipExamplesIterable | TakeExamplesIterable):
+        return True
+    sources = [getattr(stage, "ex_iterable", None), *getattr(stage, "ex_iterables", ())]
+    return any(_counts_samples(source) for source in sources if source is not None)
 
 
 class StreamShard(IterableDataset[Any]):

@@ -340,6 +340,27 @@ def test_an_epoch_reads_every_sample_once(play, loop, kind):
     assert sorted(run.trained) == list(range(SAMPLES))
 
 
+def test_a_mean_over_the_training_loader_is_that_of_plain_pytorch(play):
+    means, lengths = [], set()
+
+    def evaluating(net, loaders, options, steps, epochs):
+        optimizer = torch.optim.AdamW(net.parameters())
+        with Learner(net, optimizer, **options) as learner:
+            loader = learner.prepare(loaders[0])
+            for number, batch in enumerate(loader):
+                net(**batch)["loss"].backward()
+                optimizer.step()
+                learner.step(8)
+                with torch.no_grad():
+                    lengths.add(len(loader))  # as the schedule of an EMA reads it
+                    if number == 20:
+                        means.append(sum(one["row"].sum().item() for one in loader) / len(loader))
+
+    run = play(Story(evaluating, "shuffled", ((1, 24), (3, 24)), steps=None))
+    assert means == [sum(range(SAMPLES)) / (SAMPLES // 24)] * 2
+    assert lengths == {SAMPLES // 48} and sorted(run.trained) == list(range(SAMPLES))
+
+
 def test_a_site_with_its_own_data_reads_all_of_it(play):
     run = play(Story(trainer, "own data", ((1, 24), (1, 24)), steps=100))
     assert sorted(run.trained) == list(range(2 * SAMPLES))

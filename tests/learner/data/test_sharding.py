@@ -90,6 +90,28 @@ def test_a_shuffled_stream_of_datasets(files):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize(
+    "choose",
+    [
+        lambda stream: stream.skip(9),
+        lambda stream: stream.take(18),
+        lambda stream: stream.skip(9).map(dict).shuffle(seed=1, buffer_size=4),
+        lambda stream: stream.shuffle(seed=1, buffer_size=4).skip(9),
+    ],
+)
+def test_the_parts_of_a_stream_of_datasets_leave_out_what_it_holds_out(choose, ranks):
+    from datasets import Dataset
+    from datasets.distributed import split_dataset_by_node
+
+    whole = choose(Dataset.from_dict({"row": ALL}).to_iterable_dataset(6))
+    shares = [split_dataset_by_node(whole, rank, ranks) for rank in range(ranks)]
+    parts = [slot.shard(share).map(dict) for slot in SLOTS for share in shares]
+    under_ddp = sorted(one["row"] for share in shares for one in share)
+    assert sorted(one["row"] for part in parts for one in part) == under_ddp
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seedable", [False, True])
 def test_a_loader_that_accelerate_has_prepared(seedable):
     from accelerate.data_loader import prepare_data_loader
