@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from dd_lightning.learner.loaders import length_of
 from dd_lightning.protocol.data.leases import Draw
 
 Begin = Callable[[], Iterator[Any]]
@@ -109,8 +110,13 @@ class Reading:
         if self.before_pass is not None:
             self.before_pass()
         self.latest = None
-        if self.position is None or not torch.is_grad_enabled():  # the latter is a validation
+        if self.position is None:
             return begin()
+        if not torch.is_grad_enabled():  # a validation, for which nothing is dealt
+            if not self.draws:
+                return begin()
+            whole = Pass(self, Place(0, 0), length_of(loader))
+            return Batches(begin(), whole, self.position.was_validated_from)
         current = self.latest = self.position.begin_pass(loader, self)
         return Batches(self.open(loader, begin, current), current, self.position.was_taken_from)
 

@@ -14,9 +14,16 @@ from typing import Any
 
 import torch
 
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.checkpoints import host_rng_states, restore_rng
 from dd_lightning.learner.data.passes import Pass, Place, Reading
 from dd_lightning.learner.loaders import length_of, parts_of
+
+TRAINS_ON_A_VALIDATION = (
+    "the loop trains on a pass over its loader that began under `torch.no_grad()`. Such a pass is "
+    "taken for a validation, so every learner would read all samples. Call `iter(loader)` outside "
+    "`torch.no_grad()`, or train on `dd_lightning.data_slot().shard(loader)`."
+)
 
 
 @dataclass
@@ -76,6 +83,8 @@ class DataPosition:
         self._size = 0  # of its batches
         self._read: dict[Pass, None] = {}  # the passes that were read since the last trained batch
         self._current: Pass | None = None  # that of the last trained batch
+        self._validation: Pass | None = None  # the last one that was read
+        self._has_trained = False
         self._step_began: int | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -173,11 +182,23 @@ class DataPosition:
         """The loop has taken a batch of this pass."""
         self._read.setdefault(current)
 
+    def was_validated_from(self, whole: Pass) -> None:
+        """The loop has taken a batch of a dealt loader's pass that began without gradients."""
+        self._validation = whole
+
     # ------------------------------------------------------------------ training
 
     def saw(self) -> None:
-        """Count a batch that was trained on."""
+        """Count a batch that was trained on.
+
+        Raises:
+            SettingError: it is the first, and has come from what seemed to be a validation.
+        """
         read = list(self._read)
+        whole = self._validation
+        if whole and whole.is_open and not (whole.is_exhausted or read or self._has_trained):
+            raise SettingError(TRAINS_ON_A_VALIDATION)
+        self._has_trained = True
         self._read.clear()
         self._restart = None
         is_open = self._current is not None and self._current.is_open

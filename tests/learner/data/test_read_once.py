@@ -361,6 +361,32 @@ def test_a_mean_over_the_training_loader_is_that_of_plain_pytorch(play):
     assert lengths == {SAMPLES // 48} and sorted(run.trained) == list(range(SAMPLES))
 
 
+@pytest.mark.parametrize("begins", ["inside", "outside", "outside, after a validation"])
+def test_batches_that_are_fetched_without_gradients_are_dealt_or_refused(play, begins):
+    @torch.no_grad()
+    def encoded(batches):
+        yield from batches
+
+    def distilling(net, loaders, options, steps, epochs):
+        optimizer = torch.optim.AdamW(net.parameters())
+        with Learner(net, optimizer, **options) as learner:
+            loader = learner.prepare(loaders[0])
+            validation = encoded(loader)
+            if "validation" in begins:
+                next(validation)
+            for batch in encoded(loader if begins == "inside" else iter(loader)):
+                net(**batch)["loss"].backward()
+                optimizer.step()
+                learner.step(8)
+
+    story = Story(distilling, "ordered", ((1, 50), (3, 50)), steps=None)
+    if begins == "inside":
+        with pytest.raises(SettingError, match=r"Call `iter\(loader\)` outside"):
+            play(story)
+    else:
+        assert sorted(play(story).trained) == list(range(SAMPLES))
+
+
 def test_a_site_with_its_own_data_reads_all_of_it(play):
     run = play(Story(trainer, "own data", ((1, 24), (1, 24)), steps=100))
     assert sorted(run.trained) == list(range(2 * SAMPLES))
