@@ -78,6 +78,16 @@ def _unmerged(run: RunState, member: Member, standing: Standing) -> float:
     return max(own_steps(run, member, standing)) * run.sizes.run_steps_in_one_of(member)
 
 
+def repeats_steps(run: RunState, member: Member, standing: Standing) -> bool:
+    """Return whether the learner's schedule has been behind its weights for more than the limit.
+
+    It follows the run's, which a poorer model does not move. So that model must not grow on.
+    """
+    since = (member.account.odometer - standing.odometer) / (run.sizes.batch_of(member) or 1)
+    ahead = step_of(run, member, standing) - run.progress
+    return min(since * run.sizes.run_steps_in_one_of(member), ahead) > limit(run, member)
+
+
 def merges_behind(run: RunState, standing: Standing) -> float:
     """Return the most merges that a fragment lacks; infinity if it is not on the global line."""
     lineage = run.lineage

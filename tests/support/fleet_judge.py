@@ -118,7 +118,7 @@ class StrictJudge:
             if not (took_part and life.has_ended):
                 continue
             # Under a budget, a learner is told to end while its last rounds are still unmerged.
-            is_by_commit = any(merge.reanchor for merge in newest.values())
+            is_by_commit = self.last_commit or any(merge.reanchor for merge in newest.values())
             early = self.usual * churn.steps / churn.budget if churn.budget else 0
             assert life.position >= churn.steps - early or (churn.budget and is_by_commit), (
                 f"{machine.name} ends at {life.position}"

@@ -349,7 +349,10 @@ class Recovery:
             source = self.current and self.current.source_of(member)
             is_kept = phase == RETURNING and source and not source.is_given_up
             if standing.bases and not is_kept and not member.must_reload:
-                if standing.is_richer or phase not in (MERGING, RETURNING):
+                may_be_source = phase == COLLECTING or (
+                    phase == GATHERING and not worth.repeats_steps(run, member, standing)
+                )
+                if standing.is_richer or may_be_source:
                     continue
                 if self._hands_in(member, standing):
                     continue

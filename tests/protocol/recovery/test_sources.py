@@ -168,3 +168,13 @@ def test_a_thin_survivor_that_a_pass_has_left_out_can_supply_the_next_one(after_
     churn.replace_machine(0, 5)
     worth = churn.run().check().syncer.worth
     assert min(worth) > 0.85 * 450 and max(worth) < 1.05 * 450
+
+
+def test_a_poorer_survivor_does_not_repeat_the_schedule_while_the_others_are_awaited():
+    run = Unequal([LARGE, (2000, 1.0), (2000, 1.0)], steps=300, parameters=10**7).run(20)
+    run.cut_link(0, 200)
+    run.run(140).restart_syncer(0, 80)
+    for site in (1, 2):
+        run.sleep(site, 600)
+    run.run().check()
+    assert max(theta @ run.sites[0].own.sign() for theta in run.syncer.theta) <= 300 * 1000
