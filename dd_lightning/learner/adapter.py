@@ -68,8 +68,8 @@ class Adapter:
         most_skipped: the number of consecutive calls of `boundary` without an optimizer step at
             which the learner raises an error; None for no limit.
         sees_every_batch: if False, a step without a call of `saw` counts as one token.
-        companions: modules outside the model, such as an EMA. Those that are copies of the model
-            also get the run's initial weights.
+        companions: objects that may be or hold copies of the model, such as an EMA.
+        keeps_rates: whether the framework's own counters and schedulers follow the run.
         restores_data: whether the framework goes on in the data from its own checkpoint.
         draws_batches: whether the framework iterates over the loaders, and not the script.
         fetches_ahead: whether it takes one batch ahead from a loader without a length.
@@ -88,7 +88,8 @@ class Adapter:
     keeps_global: bool = False
     most_skipped: int | None = None
     sees_every_batch: bool = False
-    companions: Sequence[nn.Module] = ()
+    companions: Sequence[Any] = ()
+    keeps_rates: bool = False
     restores_data: bool = False
     draws_batches: bool = False
     fetches_ahead: bool = False

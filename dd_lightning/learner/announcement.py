@@ -11,13 +11,6 @@ from dd_lightning.protocol.messages import Remark
 
 log = logging.getLogger(__name__)
 
-START_HOOK = (
-    "`{hook}` of {names} runs after this late learner has taken the run's trained weights. That "
-    "is right for an EMA, but a fixed teacher or reference made there differs between the "
-    'learners. For those, pass start_weights="script"; otherwise start_weights="global" ends '
-    "this warning."
-)
-
 
 def tell(text: str) -> None:
     """Log a routine event as info, or print it if the script's logging shows no info.
@@ -42,7 +35,6 @@ class Announcement:
     step: int = 0
     epoch: int | None = None  # only Lightning's Trainer tells it
     weights: str = ""
-    hooks_see: str = ""  # the weights in a Trainer's start hooks, if the run has trained before
     is_made: bool = False
 
     def lines(self, learner: str, data: str, files: Sequence[str]) -> list[str]:
@@ -50,12 +42,11 @@ class Announcement:
         places = ", ".join(files) or "the paths that the script names"
         counters = f"step {self.step} (algorithm.clock)"
         if self.epoch is not None:
-            counters += f", epoch {self.epoch} (start_epoch=)"
-        hooks = f"; start hooks see {self.hooks_see}" if self.hooks_see else ""
+            counters += f", epoch {self.epoch}"
         return [
             f"learner {learner} data: {data} (data=)",
             f"learner {learner} files: {places}; a subfolder with its id wherever another learner "
             "writes first (learner=, own_path)",
             f"learner {learner} begins at: {counters}",
-            f"learner {learner} weights: {self.weights}{hooks} (start_weights=)",
+            f"learner {learner} weights: {self.weights}",
         ]

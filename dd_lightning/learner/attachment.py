@@ -85,6 +85,7 @@ class Attachment:
         self.welcome: Welcome | None = None
         self.is_donated = False  # another learner's optimizer state is to come
         self.start_step = self.join.start_step  # its position in its schedule, less its steps
+        self.max_steps = self.join.max_steps
         self.follower = Follower()
         self._new_clocks: list[Clock] = []  # since the last step
         self._taken: deque[ClockTaken] = deque(maxlen=KEPT_CLOCKS)
@@ -226,7 +227,7 @@ class Attachment:
     def shift_after(self, step: int) -> int:
         """Return `start_step` as it is once that step, the next one, is counted."""
         before = step - 1 + self.start_step
-        return self.follower.position(step, before, self.join.max_steps) - step
+        return self.follower.position(step, before, self.max_steps) - step
 
     def follow_clock(self) -> None:
         """After a step: move the schedule's position to where the run is."""

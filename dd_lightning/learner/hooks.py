@@ -24,7 +24,7 @@ from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import MOST_SKIPPED, MOST_WITHOUT_STEP, TrainerAdapter
-from dd_lightning.learner.announcement import log_remark
+from dd_lightning.learner.clock.schedulers import has_negative_length
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.cuts import CutRecorder, ShardFiles
 from dd_lightning.learner.data.dividing import for_training
@@ -37,7 +37,6 @@ from dd_lightning.learner.exchange.meaning import with_datamodule
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.group_session import Session
-from dd_lightning.learner.guesses.code import home_of
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.lightning import (
     SIGTERMException,
@@ -49,17 +48,17 @@ from dd_lightning.learner.loops import (
     trainer_end,
     trainer_folders,
     trainer_global,
-    trainer_late,
     trainer_place,
     trainer_result,
 )
-from dd_lightning.learner.loops.trainer_loops import FirstCallback, TrainerLoops
-from dd_lightning.learner.loops.trainer_schedules import NEGATIVE_LENGTH, has_negative_length
+from dd_lightning.learner.loops.trainer_clock import steps_of_epochs
+from dd_lightning.learner.loops.trainer_idle import has_hook, is_ours
+from dd_lightning.learner.loops.trainer_loops import FirstCallback, Origin, TrainerLoops
+from dd_lightning.learner.loops.trainer_return import Beginning
 from dd_lightning.learner.options import Identity, Options
 from dd_lightning.learner.process import interrupts
 from dd_lightning.learner.process.stopping import LEFT_CODE, TrainerStop, relay_to_spawned_ranks
 from dd_lightning.learner.shards import local_part
-from dd_lightning.lightnings import PACKAGES
 from dd_lightning.protocol.messages import BY_STEPS
 from dd_lightning.version import __version__
 
@@ -74,6 +73,11 @@ EPOCHS_END_FIRST = (
     'an epoch is divided among the {learners} learners. Pass data="seed" to keep whole epochs, or '
     "raise max_epochs."
 )
+NEGATIVE_LENGTH = (
+    "its {name} has a negative length, so the learning rate does not decay as intended. If that "
+    "comes from `trainer.max_epochs`, give the Trainer its `max_epochs` beside `max_steps`."
+)
+IMPLICIT_EPOCHS = 1000  # Lightning's, for a script that names no length
 
 
 class StreamedCheckpointIO(TorchCheckpointIO):
@@ -113,7 +117,8 @@ class LearnerHooks(Strategy):
     _restored: dict[str, Any] | None = None  # our part of a checkpoint that was loaded, maybe empty
     _restored_step = 0  # of that checkpoint
     _data_restored = False  # it has changed the state of the LightningDataModule
-    _interrupted: tuple[dict[str, Any], int] | None = None  # the last fit's state and first step
+    _interrupted: tuple[dict[str, Any], Origin] | None = None  # of the last fit
+    _beginning: Beginning | None = None  # of this fit, from "post_setup" on
     _only_searches = False  # this `fit` is a call of the `Tuner`, and ends with its search
     _may_join = False  # the model is made, and a checkpoint is loaded if there is one
     _first: FirstCallback | None = None  # the first callback, from "run-stage" on
@@ -164,12 +169,27 @@ class LearnerHooks(Strategy):
 
     @property
     def schedule_step(self) -> int:
-        """The run's position in the learning-rate schedule. Outside `fit`, it is `global_step`.
+        """The run's step at which this learner trains next. Outside `fit`, it is `global_step`.
 
-        Compute learning rates and phases from this, since `global_step` counts only this learner's
-        own steps.
+        Unlike `global_step`, it counts optimizers that step in the same batch only once.
         """
-        return self._trainer.global_step if self._session is None else self._joined.read_position()
+        if self._session is None:
+            return self._trainer.global_step
+        is_placed = self._trainer_loops is not None and self._loops.has_begun
+        return self._loops.clock.next_step if is_placed else self._joined.read_position()
+
+    @property
+    def own_steps(self) -> int:
+        """The steps that this learner has made itself, with those before its checkpoint."""
+        if (learner := self._learner) is None:
+            return self._trainer.global_step
+        is_open = learner.counter is not None and learner.counter.step_is_open
+        return learner.start_step + learner.own_steps + is_open
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the present batch trains nothing, and runs only so that its hooks do."""
+        return self._is_training and self._loops.is_idle
 
     @property
     def boundary_s(self) -> float | None:
@@ -260,6 +280,12 @@ class LearnerHooks(Strategy):
         super().model_to_device()
         self._may_join = not self.restore_checkpoint_after_setup
 
+    def setup_optimizers(self, trainer: Any) -> None:
+        """Lightning's. A rollback needs their state from before a checkpoint is loaded."""
+        super().setup_optimizers(trainer)
+        if self._beginning is not None and self._first is None:
+            self._beginning.note_optimizers(trainer)
+
     def barrier(self, name: str | None = None) -> None:
         """Lightning's barriers tell how far its setup has come."""
         super().barrier(name)
@@ -271,6 +297,7 @@ class LearnerHooks(Strategy):
             self._places_log_dir = True
         elif name == "post_setup":  # the callbacks have chosen their default folders
             self._place_checkpoints()
+            self._beginning = Beginning(self._trainer) if self._is_fitting else None
         elif name == checkpoints.ALL_LOADED and self._restored and self._is_fitting:
             ranks = getattr(self, "world_size", 1)
             checkpoints.begin_rng(self._restored, self.global_rank, ranks)
@@ -314,6 +341,8 @@ class LearnerHooks(Strategy):
             draws_batches=True,
             fetches_ahead=True,
             has_result=self.runtime is None,
+            keeps_rates=True,
+            companions=[module, *trainer.callbacks],
         )
         max_steps = trainer.max_steps if trainer.max_steps > 0 else None
         if self._learner is not None and self._learner.has_finished:
@@ -326,8 +355,10 @@ class LearnerHooks(Strategy):
         if self._interrupted is not None and self._restored is None:
             learner.restored, learner.was_interrupted = self._interrupted[0], True
         if max_steps is None and trainer.max_epochs != -1:
-            learner.count_own_steps()
+            learner.bound = BY_STEPS  # their number is known once the loader is made
         learner.join()
+        if learner.bound and max_steps is None and not learner.shares_clock:
+            learner.count_own_steps()
         self._tell_launcher()
 
     def _tell_launcher(self) -> None:
@@ -340,18 +371,20 @@ class LearnerHooks(Strategy):
                 continue
             divided_streams = self._divides_streams
             callback.on_joined(self._trainer)
-            if home_of(callback.on_joined).startswith("dd_lightning."):
+            if is_ours(callback):
                 self._divides_streams = divided_streams
 
     def _take_over_loops(self) -> None:
         trainer, learner = self._trainer, self._joined
         learner.adapter.root = self.model
         learner.adapter.stop.listen()
-        first_step = 0 if learner.own_steps or learner.start_step else trainer.global_step
+        is_new = not (learner.own_steps or learner.start_step)
+        origin = Origin(trainer.global_step, trainer.current_epoch) if is_new else Origin()
         if learner.was_interrupted and self._interrupted is not None:
-            first_step = self._interrupted[1]
+            origin = self._interrupted[1]
+        assert self._beginning is not None  # the Trainer is set up
         self._trainer_loops = TrainerLoops(
-            trainer, learner, first_step, lambda: self._is_training, self._after_batch
+            trainer, learner, origin, self._beginning, lambda: self._is_training
         )
         # a loader that was made to count steps, or for a search, is of no use: it is made anew
         trainer.fit_loop._combined_loader = None
@@ -359,7 +392,7 @@ class LearnerHooks(Strategy):
             on_train_start=lambda *_: self._before_start_hooks(),
             on_train_batch_start=lambda *_: self._start_before_hooks(),
             on_train_epoch_end=lambda *_: self._hand_in() if self._is_last_step else None,
-            on_train_end=lambda *_: self._end_training(),
+            on_train_end=lambda *_: self._hand_in(),
             on_exception=lambda _, __, exception: self._depart(exception),
         )
         shards = None
@@ -399,14 +432,8 @@ class LearnerHooks(Strategy):
 
     def _before_start_hooks(self) -> None:
         self._joined.streams.make_common()
-        has_hooks = trainer_late.has_start_hooks(self._trainer)
-        if self.group is not None:  # a script may give a callback to one rank only
-            has_hooks = any(row[0] for row in self.group.all_gather([has_hooks]))
-        if not has_hooks:
-            return
-        if self._joined.show_global_weights() and self.options.start_weights == "auto":
-            for text in trainer_late.start_hook_warnings(self._trainer):
-                self._joined._warn(text)
+        if self.options.start_weights == "global":
+            self._joined.show_global_weights()
 
     def on_train_start(self) -> None:
         """Go on where the checkpoint or the other learners are."""
@@ -418,31 +445,42 @@ class LearnerHooks(Strategy):
             return
         trainer, learner = self._trainer, self._joined
         self._finished = None
+        self._loops.begin()
         if self._restored:
             checkpoints.go_on(learner.restored, trainer)
         learner.streams.make_own()
-        plan = self._loops.plan
-        if trainer.max_epochs > 0 and math.isfinite(trainer.num_training_batches):
-            steps = plan.steps_of(trainer.max_epochs)
-            self._require_enough_epochs(steps)
-            if steps < (learner.max_steps or math.inf):  # its epochs end first
-                learner.count_own_steps()
-                learner.data_report.steps = steps
-                if learner.is_late:  # it ends with the others
-                    learner.max_steps = steps
-        intervals = (config.interval for config in trainer.lr_scheduler_configs)
-        learner.data.is_by_epochs = "epoch" in intervals
-        is_new = not (learner.has_checkpoint or trainer.global_step)
-        if is_new and learner.is_late and not learner.is_done_at(learner.first_step):
-            for remark in trainer_late.follow_epoch(trainer, plan, learner.first_step):
-                log_remark(remark)
-                learner._say(remark)
+        self._count_epochs()
         self._loops.first_batch = trainer_place.go_on(trainer, learner)
-        learner.announcement.epoch = trainer.current_epoch
+        self._loops.plan_length()
         for config in trainer.lr_scheduler_configs:
             if has_negative_length(config.scheduler):
                 learner._warn(NEGATIVE_LENGTH.format(name=type(config.scheduler).__name__))
-        self._stop_if_done()
+        if self._loops.clock.is_over or learner.session.finish_reason:  # type: ignore[union-attr]
+            self._loops.end()
+        elif self._loops.clock.misses_an_epoch and learner.has_checkpoint:
+            self._start()  # so that the epochs which it passes through see the global weights
+        elif self._loops.clock.misses_an_epoch:
+            self._loops.refuse_pruning()
+
+    def _count_epochs(self) -> None:
+        """Tell the learner what depends on the epochs, so that the run can compare their length."""
+        trainer, learner = self._trainer, self._joined
+        intervals = (config.interval for config in trainer.lr_scheduler_configs)
+        learner.data.is_by_epochs = "epoch" in intervals
+        if trainer.max_epochs <= 0:
+            return
+        if math.isinf(trainer.num_training_batches):
+            if trainer.max_steps < 0:
+                learner.count_own_steps()
+            return
+        steps = steps_of_epochs(trainer, range(trainer.max_epochs))
+        self._require_enough_epochs(steps)
+        if steps < (learner.max_steps or math.inf):  # its epochs end first
+            learner.data.is_by_epochs = True
+            if not learner.shares_clock:
+                learner.count_own_steps()
+            if trainer.max_epochs != IMPLICIT_EPOCHS and not learner.has_checkpoint:
+                learner.data_report.steps = steps
 
     def _require_enough_epochs(self, steps: float) -> None:
         """Refuse divided epochs that end before the `max_steps` which whole ones would reach."""
@@ -461,7 +499,11 @@ class LearnerHooks(Strategy):
         super().on_train_batch_start(batch, batch_idx)
         if not self._is_training:
             return
-        learner, self._is_counted = self._joined, False
+        learner, self._is_counted = self._joined, self.is_idle
+        self._loops.clock.after_start_hooks()
+        if self.is_idle:
+            self._loops.hold_optimizers()
+            return
         learner.check_data(batch)
         if learner.counter is None:
             self._start()
@@ -478,11 +520,10 @@ class LearnerHooks(Strategy):
         """The user's hooks of the first batch see the weights that it trains. The run's first
         learner hands in what they leave. Any other takes over the global weights before them, and
         again after them, from a copy in host memory: they may initialize the model."""
-        learner, module = self._joined, self._trainer.lightning_module
+        learner = self._joined
         if learner.counter is not None or learner.welcome.send_initial:
             return
-        hooks = [one.on_train_batch_start for one in (module, *self._trainer.callbacks[1:])]
-        if all(getattr(hook, "__module__", "").startswith(PACKAGES) for hook in hooks):
+        if not has_hook(self._trainer, "on_train_batch_start"):
             return
         self._start()
         self._taken_over = self._copies_of_weights()
@@ -498,6 +539,7 @@ class LearnerHooks(Strategy):
 
     def _start(self) -> None:
         self._loops.read_optimizers()
+        self._joined.announcement.epoch = self._trainer.current_epoch
         with self._shared_data.not_reading():
             self._joined.start()
         self._release_savers()
@@ -516,7 +558,7 @@ class LearnerHooks(Strategy):
         self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any
     ) -> Any:
         """Then the step boundary; under manual optimization that comes after the batch."""
-        if self._session is None or not self._is_training:
+        if self._session is None or not self._is_training or self.is_idle:
             return super().optimizer_step(optimizer, closure, model, **kwargs)
         self._loops.read_optimizers()
         if not self._automatic:
@@ -537,30 +579,22 @@ class LearnerHooks(Strategy):
 
     def _after_batch(self) -> None:
         """Make the boundary of manual optimization, before the loop decides whether to go on."""
-        if self._automatic:
-            self._stop_if_done()
-        elif not (self._is_last_step and self._joined.holds_other_weights()):
+        if self.is_idle:
+            if self._joined.counter is None and self._loops.clock.misses_an_epoch:
+                self._joined.show_global_weights()
+        elif not (self._automatic or (self._is_last_step and self._joined.holds_other_weights())):
             self._boundary()
-        self._loops.catch_up_with_last_step()
 
     def _boundary(self) -> None:
         with self._shared_data.not_reading():
             self._joined.boundary()
-        self._stop_if_done()
-
-    def _stop_if_done(self) -> None:
-        if (session := self._session) is None:
-            return
-        learner = self._joined
-        is_cut_short = learner.skipped_steps > 0 and self._loops.is_at_max_steps
-        if learner.is_done_at(session.steps) or is_cut_short:
+        if self._session is not None and self._session.finish_reason:
             self._loops.end()
 
     def _validate(self, run: Callable[[], Any]) -> Any:
         """Lightning's validation loop, with all its hooks: these may swap other weights in."""
         if not self._is_training or self._trainer.sanity_checking:
             return run()
-        self._loops.has_validated = True
         with self._joined.paused():
             if self.validate_global and self._joined.counter is not None:
                 self._scored = None  # so that memory never holds two copies
@@ -576,8 +610,8 @@ class LearnerHooks(Strategy):
     def _is_last_step(self) -> bool:
         """Whether the fit is sure to end without another step."""
         trainer, loop = self._trainer, self._trainer.fit_loop
-        is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
-        return (
+        is_last_epoch = trainer.current_epoch + 1 == self._loops.clock.epochs
+        return not self._loops.must_go_back and (
             self._loops.has_ended
             or (trainer.should_stop and loop._can_stop_early)
             or (is_last_epoch and loop.epoch_loop._num_ready_batches_reached())
@@ -592,15 +626,8 @@ class LearnerHooks(Strategy):
         self._start()
         if not self._automatic and not learner.holds_other_weights():
             self._boundary()
-        # where its epochs have ended before its steps, the others still pass over their own data
-        is_short = self._trainer.should_stop or learner.bound == BY_STEPS
         with self._shared_data.not_reading():  # the last merge may wait for a copy that prepares
-            learner.finish(is_short and not self._loops.has_ended)
-
-    def _end_training(self) -> None:
-        self._hand_in()
-        if self._loops.last_step is not None:
-            self._loops.last_step.save(by_epochs=True)
+            learner.finish(self._trainer.should_stop and not self._loops.has_ended)
 
     def _after_epoch(self) -> None:
         if self._cuts is not None and self._is_training:
@@ -669,9 +696,9 @@ class LearnerHooks(Strategy):
                 state = interrupts.in_any_run(self._joined.position())
                 if (counter := self._joined.counter) is not None and not self._automatic:
                     state["step"] += counter.step_is_open  # its boundary has not come
-                self._interrupted = state, self._trainer_loops.first_step
+                self._interrupted = state, self._trainer_loops.origin
         self._first = self._cuts = self._restored = self._trainer_loops = self._scored = None
-        self._may_join, self._taken_over = False, ()
+        self._may_join, self._taken_over, self._beginning = False, (), None
         if self._learner is not None:
             self._learner.leave(error)
 
@@ -755,6 +782,7 @@ class LearnerHooks(Strategy):
         state = {name: one for name, one in super().__getstate__().items() if name not in gone}
         state.pop("_scored", None)
         state.pop("_savers", None)
+        state.pop("_beginning", None)
         if self._learner is not None:
             state |= {"options": self.options.for_copies(), "runtime": None}
             if self._session is None and not self._learner.has_left:  # it could not join

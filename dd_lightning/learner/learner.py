@@ -27,6 +27,7 @@ from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.announcement import Announcement, tell
 from dd_lightning.learner.checks.base import Closure, Training
 from dd_lightning.learner.checks.foreign_weights import require_reachable_weights
+from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.checks.last_weights import SWAPPED, Trail, Uploaded
 from dd_lightning.learner.checks.ranks import RanksAgree
 from dd_lightning.learner.checks.refits import FINISHED, Finished, remember_weights
@@ -65,7 +66,6 @@ from dd_lightning.learner.process.stopping import (
 )
 from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.shards import reshard
-from dd_lightning.learner.state.copies import following
 from dd_lightning.learner.state.entries import stepping
 from dd_lightning.learner.state.global_weights import load_shared
 from dd_lightning.learner.wrappers import unwrapped
@@ -177,6 +177,8 @@ class Learner(Pacing):
         self._hooks: list[RemovableHandle] = []
         self._observers: list[Callable[[], None]] = []
         self._is_plain = adapter is None
+        self._shared: set[int] = set()  # the ids of the model's tensors as it joined
+        self._has_loaded = False  # any global weights
         self._cannot_join = ""  # the reason, in a copy or in a learner that was replaced
         self._has_departed = False  # at SIGTERM, ahead of `leave`
         self._generation = 0  # of its connection, at the last step
@@ -461,6 +463,7 @@ class Learner(Pacing):
         if adapter.is_group and self.group is None:
             self.group = Group(adapter.timeout, adapter.stop, self._module)
         adapter.stop.listen()
+        self._shared = set(map(id, (*self._bare.parameters(), *self._bare.buffers())))
         if self.group is None or self.group.rank == 0:
             compile_codecs(self._module)
         LastDownload.end_earlier(options.identity)
@@ -508,7 +511,7 @@ class Learner(Pacing):
             name, is_first, steps, "rng" in self.restored, options.own_randomness, rank
         )
         has_ended = self._earlier is None and not self.was_interrupted
-        notes = self._saved_notes()
+        notes = self.saved_notes()
         self.data.place(session, Earlier(has_ended, self.has_checkpoint, self.restored, notes))
         if self._is_plain:
             self.data_report.watch(self.model, self.start)
@@ -574,34 +577,41 @@ class Learner(Pacing):
             is_near = is_at_checkpoint and steps <= algorithm.sync_every
             if not (algorithm.shares_clock and is_near):
                 return
-            steps = min(steps, max(0, (self.max_steps or 0) - 1 - session.steps))
+            if self.max_steps is not None:
+                steps = min(steps, max(0, self.max_steps - 1 - session.steps))
         for syncer in session.syncers:
             syncer.start_step += steps
         if self.group is not None and not self.group.leads:
             session.steps += steps  # type: ignore[misc]
 
     @quiet_on_sigterm()
-    def show_global_weights(self) -> bool:
+    def show_global_weights(self) -> None:
         """Load the weights of a run that has trained, for hooks that come before `start`.
 
         `start` writes them once more, since these hooks may initialize the model.
-
-        Returns:
-            Whether merged weights were loaded, which `start_weights="script"` prevents.
         """
         is_new = not (self.has_checkpoint or self.was_interrupted or self._earlier)
         has_trained = self.welcome.initialized and (self.is_late or self.welcome.clock)
-        if not (is_new and has_trained and self.counter is None):
-            return False
-        if self.adapter.options.start_weights == "script":
-            self.announcement.hooks_see = "the script's own"
-            return False
-        self.announcement.hooks_see = "these"
-        if self.group is not None:
+        if is_new and has_trained and not self._has_loaded:
+            self._before_load()
+            self._joined.fetch()
+
+    def _before_load(self) -> None:
+        """Find the script's copies of the model, as long as they equal it."""
+        if self.group is not None:  # a validation may have left whole parameters, which FSDP frees
             reshard(self.adapter.root or self._module)
-        self._joined.fetch()
-        held = {part.version for syncer in self._joined.syncers for part in syncer.core.fragments}
-        return held != {(1, 0)}  # the run's first weights, which every learner begins with
+        holders = self.adapter.companions
+        if holders and not (self._has_loaded or self.has_checkpoint):
+            guarded(
+                "copies of the model", None, self._copies.find, self._bare, holders, self._shared
+            )
+        self._has_loaded = True
+
+    def _has_first_weights(self) -> bool:
+        """Return whether no merge is in the weights that were loaded. All ranks call it."""
+        syncers = self._joined.syncers
+        is_first = all(part.version[1] == 0 for own in syncers for part in own.core.fragments)
+        return is_first if self.group is None else bool(self.group.all_gather([is_first])[0][0])
 
     @quiet_on_sigterm()
     def start(self) -> None:
@@ -616,8 +626,7 @@ class Learner(Pacing):
         session = self._joined
         adapter = self.adapter
         module = self._module
-        if self.group is not None:  # a validation may have left whole parameters, which FSDP frees
-            reshard(adapter.root or module)
+        self._before_load()
         if self._earlier is not None and not self.was_interrupted:
             self._earlier.require_same_model(module, self.group, adapter.options.identity.learner)
         optimizers = [stepping(optimizer) for optimizer in self.optimizers]
@@ -628,11 +637,11 @@ class Learner(Pacing):
             self._watch.ranks = RanksAgree(
                 module, root, optimizers, algorithm, self.group, self._warn
             )
-        others = () if self.has_checkpoint else adapter.companions
-        with following(self._bare, others, session.syncers, self.group, self._warn):
-            remark = load_weights(session, module, optimizers, is_resumed=bool(self.restored))
-            if remark is not None:
-                self._remark(remark)
+        remark = load_weights(session, module, optimizers, is_resumed=bool(self.restored))
+        if remark is not None:
+            self._remark(remark)
+        if adapter.companions:
+            self._copies.after_load(self._has_first_weights())
         self.announcement.step = session.steps
         self.announcement.weights = origin_of_weights(self.welcome)
         if self.group is None:
@@ -772,6 +781,7 @@ class Learner(Pacing):
         for message in self.data.news(session, bool(is_compared)):
             self._say(message)
         self._watch.after_merges()
+        self._copies.look()
         self.streams.make_own()
         if session.cut_is_ordered:
             self.adapter.answer_cut(session.syncers)
@@ -916,6 +926,7 @@ class Learner(Pacing):
         for hook in self._hooks:
             hook.remove()
         self.data.close()
+        self.loop_notes = dict
         if self.counter is not None:
             self.counter.close()
         if self._rates is not None:
@@ -964,7 +975,8 @@ class Learner(Pacing):
         return super()._notes() | self.data.state()
 
     def _steps_of_a_pass(self) -> int:
-        return self.data_position.steps_of_a_pass()
+        is_moved = self.skipped_steps or self.data.has_drawn_before
+        return self.data_position.steps_of_a_pass() if is_moved else 0
 
     @property
     def trail(self) -> Trail:

@@ -607,6 +607,8 @@ class LearnerSession:
         moving = (draw for draw in self.draws.values() if draw.is_moving)
         schedule["trained"] = {draw.deck.name: draw.hand.trained for draw in moving}
         schedule["clock"] = self._syncer.followed_clock
+        if self._syncer.max_steps != self._syncer.join.max_steps:
+            schedule["max_steps"] = self._syncer.max_steps
         self._syncer.comm.call(
             self._syncer.link.report,
             self.core.join_state(self.data_position),

@@ -110,14 +110,12 @@ class DecoupledDiLoCoStrategy(CombinedStrategy):
             to those from a method `weights_meaning()` of the module or the data module.
         may_differ: List the compared fields in which this learner may differ from the run. The
             default is `DD_MAY_DIFFER`.
-        sets_rates: Pass True if the module changes its learning rates, optimizers or schedulers
-            itself, according to `schedule_step`. This turns off the warnings about such changes.
+        sets_rates: This has no effect under a Trainer, whose own counters follow the run.
         own_order: False leaves the loader alone, as `data="none"` does.
-        start_weights: Choose what `on_train_start` sees in a learner that joins late. An EMA needs
-            the run's "global" weights, and a fixed reference model needs those that the "script"
-            has built. "auto" means "global", with a warning if the script has such a hook.
-        start_epoch: A learner that joins late begins at the `current_epoch` of the "run", or at
-            "zero". "auto" means "run", unless the script seems to wait for a particular epoch.
+        start_weights: In a learner that joins late, `on_train_start` sees the weights that the
+            "script" has built, as in the first learner. Choose "global" for the run's trained ones.
+        start_epoch: A learner that is behind passes through every epoch from "zero" on, so that
+            their hooks run. Choose "run" to go straight to the run's epoch.
         prepare_data: Copies of the script in one folder call this hook "once" between them, as
             DDP's ranks do, or "each" in turn. "auto" means "once" if their command lines are equal
             and the hook sets no attribute.

@@ -283,6 +283,7 @@ class Admission:
             reported_s=now,
             stepped_s=now,
             bound=message.bound,
+            given_steps=message.max_steps,
             outbox=FragmentOffers(arrived=dict(enumerate(message.received))),
         )
         resumes = member.welcome["resumes"] = message.saved is not None and message.continues
@@ -391,10 +392,10 @@ class Admission:
         if not (exits.is_plan_done and join.learner in exits.finished):
             return False
         if previous.is_after_end:  # its steps say nothing
-            return join.max_steps == previous.join.max_steps
+            return join.max_steps == previous.given_steps
         if join.max_steps is None:
-            return previous.join.max_steps is None and join.step < previous.step
-        return join.max_steps <= (previous.join.max_steps or 0)
+            return previous.given_steps is None and join.step < previous.step
+        return join.max_steps <= (previous.given_steps or 0)
 
     def _with_saved_weights(self, join: Join) -> Join:
         """Treat a new process like a learner that has lived on, if the model lacks the training in

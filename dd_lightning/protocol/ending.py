@@ -90,7 +90,7 @@ class RunEnding:
             or not self.progress.speed.follows(member)
         ):
             return False
-        return 0 < (member.join.max_steps or 0) < (config.max_steps or 0)
+        return 0 < (member.given_steps or 0) < (config.max_steps or 0)
 
     def _expect_short_ones_back(self) -> None:
         run = self.run

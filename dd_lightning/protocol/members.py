@@ -217,6 +217,7 @@ class Member:
     data_position: int = 0  # where its data goes on, told at its join
     counts_at_once: bool = False  # as training from its join on: it goes on where it was
     start_step: int = 0  # from which it counts if it has no state of its own
+    given_steps: int | None = None  # `max_steps` as it joined; its epochs may have replaced them
     first_batches: str = ""  # their digest, once it is known
     optimizer: str = ""  # its inner one, once it has been described
     welcome: dict[str, Any] = field(default_factory=dict)  # fields that plug-ins have added

@@ -309,6 +309,7 @@ class Progress(OfGeneration):
     position: Count | None = None  # in its schedule
     clock: tuple[Count, Count] | None = None  # epoch and number of the `Clock` that it follows
     bound: OptionalName = ""  # as in `Join`; a loop may know it only after that
+    max_steps: Count | None = None  # instead of its `Join`'s, once it has counted its epochs
     rate: float | None = None  # the highest learning rate of its last step
     reloading: bool = False  # it waits for all of Θ
     digests: tuple[OptionalName, ...] = ()  # of its own first weights, by fragment
@@ -460,6 +461,7 @@ class DataSummary(OfGeneration):
     field: Annotated[int, msgspec.Meta(ge=0, lt=MOST_FIELDS)] = 0
     is_part: bool = False  # no other learner is meant to draw these samples
     asks: bool = False  # for a `DataVerdict`, before its first step
+    asks_length: bool = False  # for one too, but only other `steps` may refuse it
     decks: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()  # that must be shared
     first_batch: OptionalName = ""  # a digest, if it is of a stream that nobody divides
 

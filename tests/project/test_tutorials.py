@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(850)]
 TUTORIALS = DOCS / "tutorials"
 # On a busy machine, a run in real time rightly warns of late and silent learners. These warnings
 # are about the script or the settings instead, so no load excuses them.
-ABOUT_THE_SCRIPT = re.compile("has no effect|same batches|own_order|start_epoch|global_step")
+ABOUT_THE_SCRIPT = re.compile("has no effect|same batches|own_order")
 
 
 @pytest.fixture(scope="module")

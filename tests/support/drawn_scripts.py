@@ -121,14 +121,15 @@ class Script:
     @property
     def excuses(self) -> dict[str, str]:
         """The habits that cannot follow the run, each with words of the warning that names it."""
+        if self.loop in ("trainer", "manual"):
+            return {}
         words = {
             "new_optimizer": "makes a new optimizer",
             "new_group": "adds a parameter group",
             "rate_by_hand": "by hand",
-            "shorter_epochs": "number of batches",
+            "told_epoch": "tells it its epoch",
+            "epoch": "not stepped with each",
         }
-        if self.loop != "trainer":
-            words |= {"told_epoch": "tells it its epoch", "epoch": "not stepped with each"}
         return {one: words[one] for one in (*self.habits, self.interval) if one in words}
 
 
@@ -148,12 +149,21 @@ class Training(pl.LightningModule):
         self.automatic_optimization = script.loop == "trainer"
         self.rates = []  # a `Step` for each
         self.last_hooks, self.has_validated = [], False  # the former since the last step
-        self.made = self.epoch = self.index = 0
+        self.counts = {"made": 0}  # not a plain attribute, which a rollback would take back
+        self.epoch = self.index = 0
         self.saved = None
         if machine is not None and machine.checkpoint.exists():
             self.saved = torch.load(machine.checkpoint, weights_only=False)
             self.made, self.epoch, self.index = self.saved["counts"]
         self.is_in_second_phase = self.epoch >= SECOND_PHASE
+
+    @property
+    def made(self):
+        return self.counts["made"]
+
+    @made.setter
+    def made(self, steps):
+        self.counts["made"] = steps
 
     def __getstate__(self):
         return super().__getstate__() | {"machine": None, "wrapped": None, "fabric": None}
@@ -207,6 +217,9 @@ class Training(pl.LightningModule):
         if self._trainer and self.machine:
             position = self.trainer.strategy.schedule_step
         step()
+        if self._trainer and self.machine and self.trainer.strategy.is_idle:
+            self.last_hooks = []
+            return
         rates = [group["lr"] for one in self.stepped for group in one.param_groups]
         self.rates.append(Step(position, rates, self.made, self.epoch))
         self.made, self.last_hooks = self.made + 1, []
@@ -221,7 +234,8 @@ class Training(pl.LightningModule):
         self.net.zero_grad()
         for scheduler, interval in self.scheduled:
             if interval == "step" or self.index + 1 == BATCHES * self.script.accumulated:
-                scheduler.step(*[self.made / 7] * self.has("told_epoch"))
+                made = self.global_step if self._trainer else self.made
+                scheduler.step(*[made / 7] * self.has("told_epoch"))
 
     # Lightning's Trainer.
 
@@ -229,9 +243,6 @@ class Training(pl.LightningModule):
         options = {"max_steps": STEPS * (1 + self.has("two_optimizers"))}
         if self.has("max_epochs"):
             options = {"max_epochs": STEPS // BATCHES}
-        elif self.has("the_runs_epochs"):
-            options["max_epochs"] = STEPS // BATCHES
-            self.machine.options["start_epoch"] = "run"
         elif self.has("min_steps"):
             options["min_steps"] = options["max_steps"]
         if self.has("accumulation_ramp"):

@@ -128,6 +128,8 @@ def trainer(model, rows, steps, after=nothing, folder=None, **options):
             return self.net(**batch)
 
         def on_train_batch_end(self, *_):
+            if self.trainer.strategy.is_idle:
+                return
             if folder is not None and self.global_step == SAVED_AT:
                 self.trainer.save_checkpoint(folder / "last.pt")
             self.made += 1

@@ -53,7 +53,7 @@ class Machine:
         self.checkpoint = run.folder / f"learner-{index}.ckpt"
         self.options = {"syncer": ADDRESS, "learner": index, "tokens": lambda _: 1 if index else 16}
         self._joins = itertools.count()
-        self.training = training_of(run.script, self)
+        self.training = run.script(self) if callable(run.script) else training_of(run.script, self)
         self.actor = Actor(f"learner {index}", self._train, run.time)
         run.machines.append(self)
         self.actor.start()
@@ -83,7 +83,10 @@ class Machine:
 
 
 class VirtualRun:
-    """Has the commands' default settings, but for frequent checkpoints to go back to."""
+    """Has the commands' default settings, but for frequent checkpoints to go back to.
+
+    `script` is a `Script`, or a function that makes the training of a machine.
+    """
 
     def __init__(self, script, events, folder, monkeypatch, network=None):
         self.script, self.events, self.folder = script, events, folder

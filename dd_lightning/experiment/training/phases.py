@@ -73,7 +73,7 @@ class Phases(pl.Callback):
         self._follow(trainer)
 
     def on_train_batch_start(self, trainer: pl.Trainer, *_: Any, **__: Any) -> None:
-        if trainer.global_step != self._step:
+        if trainer.global_step != self._step or self._batches_left <= 0:  # a step may be repeated
             self._step = trainer.global_step
             self._batches_left = trainer.accumulate_grad_batches
         self._batches_left -= 1

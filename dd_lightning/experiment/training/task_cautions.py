@@ -10,7 +10,7 @@ import lightning.pytorch as pl
 from torch.nn.parameter import is_lazy
 
 from dd_lightning.experiment.settings.task import TrainerArguments
-from dd_lightning.learner.loops.trainer_schedules import EpochPlan
+from dd_lightning.learner.loops.trainer_clock import steps_of_epochs
 
 DEFAULT_STEPS = TrainerArguments().max_steps
 AVERAGING = {"WeightAveraging", "StochasticWeightAveraging"}  # older Lightnings lack the first
@@ -36,7 +36,7 @@ def length_cautions(trainer: Any) -> Iterator[str]:
     has_epochs = (trainer.max_epochs or 0) > 0 and math.isfinite(trainer.num_training_batches)
     if not has_epochs or not trainer.lightning_module.automatic_optimization:
         return
-    steps = EpochPlan(trainer, 0).steps_of(trainer.max_epochs)
+    steps = steps_of_epochs(trainer, range(trainer.max_epochs))
     is_cut_by_default = trainer.max_steps == DEFAULT_STEPS and steps > DEFAULT_STEPS
     if steps < trainer.max_steps or is_cut_by_default:
         yield (

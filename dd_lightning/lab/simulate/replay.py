@@ -461,7 +461,7 @@ class ReplayLife(Callback):
     def on_train_batch_end(self, trainer: pl.Trainer, *_: Any) -> None:
         """Repeat the chaos plan's poisons, and keep what the learner's next life goes on from."""
         self._poisonings = [one for one in self._poisonings if one.goes_on()]
-        while self._poisons and trainer.global_step >= self._poisons[0]["step"]:
+        while self._poisons and self.step >= self._poisons[0]["step"]:
             options = self._poisons.pop(0)["options"]
             self._poisonings.append(Poisoning(trainer.lightning_module, **options))
         if self.step in self.script.saves - self.saved:

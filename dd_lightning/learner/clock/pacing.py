@@ -14,7 +14,7 @@ itself, those are also its `spare_steps`, which it may make idly after the run's
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from numbers import Integral
 from typing import Any
 
@@ -32,6 +32,7 @@ from dd_lightning.learner.clock.schedules import Schedules
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.group_session import Session
 from dd_lightning.learner.optimizers import has_finite_state, reset_state
+from dd_lightning.learner.state.copies import Copies
 from dd_lightning.protocol.messages import BY_ITSELF, BY_STEPS, Message, Remark
 
 UNNAMED_START = (
@@ -64,9 +65,13 @@ class Pacing:
         self.start_step = 0  # the steps that its loop had made before it became a learner
         self.own_steps = 0  # that it has made itself, over all restarts
         self.bound = "" if max_steps is None else BY_STEPS  # what ends the loop
+        self.loop_notes: Callable[[], dict[str, Any]] = (
+            dict  # that a framework has for a checkpoint
+        )
         self._rates: StepRates | None = None  # from `start` on
         # Optimizer options as the script gave them, to see if a checkpoint has undone a change.
         self._given: dict[str, list[float]] = {}
+        self._copies = Copies()
         self._idle_steps = 0  # that the loop has made after the run's end
 
     def count_own_steps(self) -> None:
@@ -79,6 +84,12 @@ class Pacing:
         if self.session is not None:
             self.session.bound = BY_ITSELF
 
+    def end_at(self, steps: int) -> None:
+        """Set `max_steps` after the join, since the loop has only now counted its epochs."""
+        self.max_steps = steps
+        for syncer in self._joined.syncers:
+            syncer.max_steps = steps
+
     def continue_at(self, step: int) -> None:
         """Set `start_step`, before the learner joins."""
         if not isinstance(step, Integral) or step < 0:
@@ -90,6 +101,11 @@ class Pacing:
             )
         if self.session is None:
             self.start_step = int(step)
+
+    @property
+    def shares_clock(self) -> bool:
+        """Whether the run has one clock for all its learners."""
+        return self._joined.config.algorithm.shares_clock
 
     def read_position(self) -> int:
         """Return the position in the schedule."""
@@ -134,18 +150,14 @@ class Pacing:
         assert self._rates is not None
         return self._rates
 
-    def follow_schedules(self) -> None:
-        """Move the schedulers to the position now, and not only when the next step begins."""
-        self.rates.schedules.follow(*self._counts())
-
     def _begin_schedules(self, optimizers: Sequence[Optimizer]) -> None:
         """Bring the schedulers to the position, and warm up an optimizer that has no state."""
         self._rates = StepRates(optimizers, self._make_schedules(optimizers), self._counts)
         self._rates.peak = float(self.restored.get("peak_rate", 0.0))
-        self._given = self._saved_notes().get("given", {})
+        self._given = self.saved_notes().get("given", {})
         if self.adapter.options.settings is None:  # a task's changed settings always win
             self._rates.before_first_step = self._compare_options
-        self.follow_schedules()
+        self._rates.schedules.follow(*self._counts())
         self._warm_up_if_empty(optimizers)
 
     def _make_schedules(self, optimizers: Sequence[Optimizer]) -> Schedules:
@@ -153,23 +165,18 @@ class Pacing:
         config = self._joined.config
         follows = self.bound == BY_STEPS and config.algorithm.shares_clock
         has_peers = follows and config.learners != 1
-        sets_rates = self.adapter.options.sets_rates
+        sets_rates = self.adapter.options.sets_rates or self.adapter.keeps_rates
         schedules = Schedules(self._as_schedules(), optimizers, self._warn, has_peers, sets_rates)
         schedules.start_step = self.start_step
-        saved_at = self._saved_position()
+        saved_at = self.saved_position()
         if not saved_at and self.bound != BY_ITSELF:
             self._warn_of_earlier_steps(schedules)
-        are_new = self.was_interrupted and not self.has_checkpoint  # `fit` has made them anew
-        if are_new and not any(schedule.is_stepped_by_script for schedule in schedules.all):
-            # A schedule of known length is replayed from its beginning. Any other begins again.
-            schedules.begin(self.own_steps, 0 if self.max_steps else saved_at)
-        else:
-            schedules.begin(self.own_steps, saved_at, self.restored.get("schedules", ""))
+        schedules.begin(self.own_steps, saved_at, self.restored.get("schedules", ""))
         if self.was_interrupted and self.max_steps is not None:
             schedules.has_strayed = True  # The new loop counts from 0, unlike the position.
         return schedules
 
-    def _saved_position(self) -> int:
+    def saved_position(self) -> int:
         """Return the position to which the schedulers' state belongs, saved or not."""
         # A checkpoint's key "start_step" is not our `start_step`, which it calls "continued_at".
         position_less_own_steps = int(self.restored.get("start_step", self.start_step))
@@ -221,11 +228,6 @@ class Pacing:
         """Wrap each scheduler in a `Schedule`, and reuse the wrappers that exist."""
         ranks = 1 if self.group is None else self.group.size
         made = {id(schedule.given): schedule for schedule in known}
-        made |= {
-            id(scheduler): scheduler
-            for scheduler in self.schedulers
-            if isinstance(scheduler, Schedule)
-        }
         return [
             made.get(id(scheduler)) or WatchedSchedule(scheduler, ranks, self._steps_of_a_pass)
             for scheduler in self.schedulers
@@ -244,6 +246,7 @@ class Pacing:
             for optimizer in self.optimizers:
                 reset_state(optimizer)
             self._joined.reset_inner = False
+            self._copies.after_load(are_first_weights=False)
             self._warm_up()
 
     def _warm_up(self) -> None:
@@ -254,10 +257,9 @@ class Pacing:
     def schedule_state(self) -> dict[str, Any]:
         """Return the entries of a checkpoint that let the schedulers follow the run after it."""
         saved = self._rates.schedules.state() if self._rates else self.restored.get("schedules", "")
-        if (
-            self._rates
-        ):  # not under a key of its own, which torch's DCP would miss in a file that lacks it
-            saved = json.dumps(json.loads(saved) | self._notes())
+        # The notes have no key of their own, which torch's DCP would miss in a file that lacks it.
+        if notes := (self._notes() if self._rates else {}) | self.loop_notes():
+            saved = json.dumps(json.loads(saved or "{}") | notes)
         peak = self._rates.peak if self._rates else self.restored.get("peak_rate", 0.0)
         state = {"first_step": self.first_step, "schedules": saved, "peak_rate": peak}
         if self.start_step:
@@ -268,7 +270,8 @@ class Pacing:
         """Return the plain values that a checkpoint keeps beside the schedulers' state."""
         return {"given": self._given}
 
-    def _saved_notes(self) -> dict[str, Any]:
+    def saved_notes(self) -> dict[str, Any]:
+        """Return the notes of the checkpoint from which this learner goes on."""
         notes: dict[str, Any] = json.loads(self.restored.get("schedules") or "{}")
         return notes
 

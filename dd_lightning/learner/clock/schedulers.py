@@ -29,6 +29,13 @@ REPEATS = 3  # a loop must step a scheduler equally often so many times before t
 Attributes = list[dict[str, Any]]
 
 
+def has_negative_length(scheduler: Any) -> bool:
+    """Return whether one of torch's schedulers was given a length such as `max_epochs=-1`."""
+    parts = _with_nested(scheduler)
+    lengths = (getattr(part, name, None) for part in parts for name in ("T_max", "total_iters"))
+    return any(isinstance(length, int | float) and length < 0 for length in lengths)
+
+
 class Schedule:
     """Wraps a learning-rate scheduler of any library. Subclasses model how a loop steps it.
 

@@ -59,7 +59,8 @@ class LearnerData:
 
     Attributes:
         prepared: the readings of the loaders that a script's own loop has prepared.
-        is_by_epochs: a schedule of the training counts epochs, although its end does not.
+        is_by_epochs: the end or a schedule of the training counts epochs.
+        has_drawn_before: an earlier process of this learner has read batches.
     """
 
     def __init__(self, adapter: Adapter) -> None:
@@ -69,6 +70,7 @@ class LearnerData:
         self.position = DataPosition(adapter.draws_batches)
         self.prepared: list[Reading] = []
         self.is_by_epochs = False
+        self.has_drawn_before = False
         self._earlier = Earlier(True, False, {}, {})
         self._draws: dict[str, Draw] = {}  # by the deck's name
         self._together: list[DealtLoader] = []  # that were taken since the last step
@@ -89,7 +91,8 @@ class LearnerData:
         if options.skip_to is not None and known:
             options.skip_to(known)
         self._earlier = earlier
-        self._is_restarted = bool(known) and earlier.has_ended and options.skip_to is None
+        self.has_drawn_before = bool(known) and earlier.has_ended
+        self._is_restarted = self.has_drawn_before and options.skip_to is None
         restart = None
         if self._is_restarted:
             restart = Restart(
@@ -262,7 +265,11 @@ class LearnerData:
             summary = self.report.first_summary(batch, decks)
             if summary is None:
                 return ""
-            wait_s = self._adapter.options.connect_timeout_s if summary.asks else 0.0
+            wait_s = (
+                self._adapter.options.connect_timeout_s
+                if summary.asks or summary.asks_length
+                else 0.0
+            )
             verdict = session.ask(summary, DataVerdict, wait_s)
             return "" if verdict is None else verdict.refusal
 

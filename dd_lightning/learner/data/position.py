@@ -218,10 +218,11 @@ class DataPosition:
         self.position = self.position + 1 if self._current is None else self._current.position
 
     def steps_of_a_pass(self) -> int:
-        """Return the optimizer steps in a pass of a restarted learner, and otherwise 0."""
-        if self._earlier is None or not self.loader.batches_per_step:
-            return 0
-        return math.ceil(min(self.loader.length, self.limit) / self.loader.batches_per_step)
+        """Return the optimizer steps in a pass, or 0 if they are unknown."""
+        size = self.loader.batches_per_step
+        if size == self.loader.length:  # the loop has read the whole pass before its first step
+            return size
+        return math.ceil(min(self.loader.length, self.limit) / size) if size else 0
 
     def stepped(self) -> None:
         """Measure how many batches an optimizer step takes."""

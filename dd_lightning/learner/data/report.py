@@ -131,12 +131,13 @@ class DataReport:
         summary = self.take_summary()
         may_leak = summary is not None and bool(summary.held_out) and self._options.deals
         is_unasked = bool(decks) and self._options.data == "auto"  # its epochs are shorter
-        if not (may_leak or decks or self._first_batch):
+        if not (may_leak or decks or self._first_batch or self.steps):
             return summary
         first = self._first_batch or ""
         return replace(
             summary or DataSummary(0),
             asks=may_leak or is_unasked or bool(self._first_batch),
+            asks_length=bool(self.steps),
             decks=tuple(decks[:KEPT_LOADERS]),
             first_batch=first,
         )

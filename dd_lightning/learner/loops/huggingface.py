@@ -16,7 +16,6 @@ from transformers import Trainer, TrainerCallback
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.adapter import Adapter
-from dd_lightning.learner.announcement import START_HOOK
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.checks.foreign_weights import DEEPSPEED
 from dd_lightning.learner.counting import batch_of
@@ -28,6 +27,7 @@ from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import of_rank_zero
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loops.huggingface_checkpoints import checkpoint_to_resume, force_to_disk
+from dd_lightning.learner.loops.huggingface_clock import StateClock, without_last_epoch
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.process.stopping import LEFT_CODE, Terminated, at_end_of_script
 from dd_lightning.learner.wrappers import UncopiedHook, locals_of_caller
@@ -65,12 +65,17 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self._makes_loader = False  # for training
         self._exit: Terminated | None = None  # after SIGTERM, until the Trainer has saved
         self._hook: RemovableHandle | None = None
+        self._clock = StateClock()
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for a copy, such as a loader's spawned worker gets with the Trainer."""
         if self._learner is None:
             return dict(vars(self))
-        return vars(self) | {"options": self.options.for_copies(), "_hook": None}
+        return vars(self) | {
+            "options": self.options.for_copies(),
+            "_hook": None,
+            "_clock": StateClock(),
+        }
 
     @property
     def learner(self) -> Learner:
@@ -97,6 +102,8 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             trainer.train = functools.partial(_train, trainer, Path(given))
             make = trainer.get_train_dataloader
             trainer.get_train_dataloader = functools.partial(self._divided_loader, trainer, make)
+            count = trainer.set_initial_training_values
+            trainer.set_initial_training_values = functools.partial(without_last_epoch, count)
 
     def _choose_folder(self, args: Any) -> None:
         self.options = as_on_rank_zero(self.options)
@@ -156,12 +163,14 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             start_step=state.global_step,
         )
         if args.max_steps <= 0:
-            learner.count_own_steps()
-            learner.data_report.steps = state.max_steps
+            learner.data.is_by_epochs = True
+            learner.data_report.steps = 0 if state.global_step else state.max_steps
         if state.global_step:
             own = state.stateful_callbacks.get(CHECKPOINT_KEY, {})
             learner.load_state_dict(own)
         learner.join()
+        if args.max_steps <= 0 and not learner.shares_clock:
+            learner.count_own_steps()
         if state.global_step and learner.restored.get("learner") == self.options.identity.learner:
             # the Trainer restores the random states that go with this seed
             learner.streams.keep(own.get("seed"))
@@ -171,31 +180,33 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             self._choose_who_skips(args, parts["train_dataloader"])
         trainer = locals_of_caller(Trainer).get("self")
         learner.data_report.hold_out(getattr(trainer, "eval_dataset", None))
-        if learner.show_global_weights() and self.options.start_weights == "auto" and trainer:
-            self._warn_of_start_hooks(trainer.callback_handler.callbacks)
+        handler = getattr(trainer, "callback_handler", None)
+        learner.adapter.companions = [
+            model,
+            *getattr(handler, "callbacks", ()),
+            *filter(None, [trainer]),
+        ]
+        self._clock = StateClock()
+        self._clock.begin(args, state, parts["train_dataloader"], handler, learner.read_position())
+        if self.options.start_weights == "global":
+            learner.show_global_weights()
         self._stop_watching()
 
     def _choose_who_skips(self, args: Any, loader: Any) -> None:
         """Let a resumed Trainer find its place in the data by its step, wherever that is right.
 
-        It is not if the data is dealt. Nor is it once a restart without a checkpoint has moved the
-        data, since the Trainer counted its steps from 0 again.
+        It is not if the data is dealt, or if its step or its data has been moved.
         """
         position = self.learner.data_position
         reading = reading_of(loader)
-        if position.loader.was_moved or (reading is not None and reading.draws):
+        is_moved = (
+            position.loader.was_moved
+            or self.learner.restored.get("start_step", 0) != self.learner.start_step
+        )
+        if is_moved or (reading is not None and reading.draws):
             args.ignore_data_skip = True
         elif not args.ignore_data_skip:
             position.leave_to_script()
-
-    def _warn_of_start_hooks(self, callbacks: list[Any]) -> None:
-        """Name the script's callbacks that see the global weights before the first step."""
-        later = callbacks[callbacks.index(self) + 1 :] if self in callbacks else callbacks
-        for hook, affected in (("on_train_begin", later), ("on_epoch_begin", callbacks)):
-            names = [type(other).__name__ for other in affected if _overrides(other, hook)]
-            if names:
-                self.learner._warn(START_HOOK.format(hook=hook, names=", ".join(names)))
-                return
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Count the micro-batches of this step as the model gets them."""
@@ -203,8 +214,10 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         model = parts["model"]
         if learner.done:  # it came back after the last step
             learner.finish()
+            learner.rates.is_idle = True
             return
         learner.resume()
+        self._clock.pass_epochs(args, state, skipped=self)
         self._stop_watching()
         self._hook = model.register_forward_pre_hook(UncopiedHook(self._count), with_kwargs=True)
 
@@ -214,17 +227,18 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             self.learner.saw(batch_of(args, kwargs))
 
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        """Run the step boundary, and raise `max_steps` if the learner has extra steps to make."""
+        """Run the step boundary, and move `global_step` toward the run's."""
         self._stop_watching()
-        if not self.learner.has_finished:
-            self.learner.boundary()
-            if state.global_step + 1 >= state.max_steps:  # else the Trainer would end too soon
-                state.max_steps += self.learner.extra_steps  # until `on_step_end`
+        learner = self.learner
+        if not learner.has_finished:
+            made = learner.own_steps
+            learner.boundary()
+            self._clock.after_step(state, learner.read_position(), learner.own_steps > made)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Stop when the run ends, and keep the learner's state ready for a checkpoint."""
         learner = self.learner
-        state.max_steps = learner.max_steps
+        self._clock.end_step(state, control)
         own = learner.position() | {"seed": torch.initial_seed()}
         state.stateful_callbacks[CHECKPOINT_KEY] = own
         if not learner.done and Adapter.must_exit(learner.adapter):
@@ -239,11 +253,14 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             control.should_save |= args.save_strategy == "steps"  # as after its own last step
             if args.eval_strategy == "steps" and args.eval_delay <= learner.steps:
                 control.should_evaluate = True
-            if args.logging_strategy == "steps" and not state.max_steps % state.logging_steps:
-                control.should_log = True
-        self.on_epoch_end(args, state, control)
+        self._before_evaluation(state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Count the epoch. An evaluation or a save may follow."""
+        self._clock.end_epoch(state)
+        self._before_evaluation(state, control)
+
+    def _before_evaluation(self, state: Any, control: Any) -> None:
         """Upload the last steps if training stops, or else pause for an evaluation or a save.
 
         The upload must precede the last evaluation and the loading of the best checkpoint.
@@ -252,9 +269,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             self._exit = None
             self.learner._terminate(error)
         if control.should_training_stop:
-            # the Trainer also counts the steps that its gradient scaler has skipped
-            last_step = state.max_steps + self.learner.extra_steps
-            self.learner.finish(has_stopped=state.global_step < last_step)
+            self.learner.finish(has_stopped=state.global_step < state.max_steps)
         elif control.should_evaluate or control.should_save:
             self.learner.pause()
 
@@ -288,11 +303,6 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         if self._hook is not None:
             self._hook.remove()
         self._hook = None
-
-
-def _overrides(callback: Any, hook: str) -> bool:
-    home = getattr(getattr(callback, hook), "__module__", "")
-    return not home.startswith("transformers.")
 
 
 def _train(trainer: Any, shared: Path, *args: Any, **kwargs: Any) -> Any:

@@ -1,23 +1,40 @@
-"""Makes the loops of Lightning's Trainer follow the run's progress.
+"""Makes the loops of Lightning's Trainer follow the run's clock (`trainer_clock.py`).
 
 A strategy has no hooks for this, so the loops are subclassed during a fit.
-The subclasses end training by the learner's position in the run, while `trainer.max_steps` keeps
-the script's value.
 """
 
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
+import math
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
-from dd_lightning.learner.clock.schedulers import Schedule
+from dd_lightning.errors import SettingError
+from dd_lightning.learner.checks.guard import guarded
+from dd_lightning.learner.clock.landing import NEAR
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.lightning import Callback, LambdaCallback
-from dd_lightning.learner.loops.trainer_end import LastStep
-from dd_lightning.learner.loops.trainer_place import FirstBatch
-from dd_lightning.learner.loops.trainer_schedules import EpochPlan, TrainerSchedule
+from dd_lightning.learner.loops import trainer_idle
+from dd_lightning.learner.loops.trainer_clock import TrainerClock
+from dd_lightning.learner.loops.trainer_place import FirstBatch, begin_epoch, set_epoch
+from dd_lightning.learner.loops.trainer_return import Beginning
+
+BY_METRIC = (
+    "its {name} watches a metric, so each learner lowers its rate by itself, and a late one begins "
+    "at the first rate. Use a schedule by steps or epochs."
+)
+CANNOT_PRUNE = (
+    "ModelPruning cannot follow the run to step {step}: its masks come from weights that this "
+    "learner does not have. Start all learners together and resume them from their checkpoints, or "
+    "prune after the training."
+)
+BY_OWN_PASSES = (
+    "its loader has no length, so its epochs are its own passes, and its {name} may be at another "
+    "epoch than the others'. Give the Trainer `limit_train_batches`, or use a schedule by steps."
+)
 
 
 class UncopiedCallback(Callback):
@@ -29,6 +46,13 @@ class UncopiedCallback(Callback):
 
 class FirstCallback(UncopiedCallback, LambdaCallback):
     """Calls the strategy before the user's callbacks."""
+
+
+class Origin(NamedTuple):
+    """The Trainer's counters at position 0, which are above 0 in a second fit."""
+
+    global_step: int = 0
+    epoch: int = 0
 
 
 class _Loop:
@@ -54,45 +78,82 @@ class _FitLoop(_Loop):
         self._plain.run()
         self.trainer.strategy._after_loop()
 
+    def on_advance_start(self) -> None:
+        self._ours.before_epoch()
+        self._plain.on_advance_start()
+
     def on_advance_end(self) -> None:
-        self._plain.on_advance_end()
+        if self._ours.must_go_back:  # the epoch is broken off, so its metrics are dropped
+            self.trainer._logger_connector.epoch_end_reached()
+            self.trainer._logger_connector.reset_results()
+            return
+        with self._ours.muted():
+            self._plain.on_advance_end()
         self.trainer.strategy._after_epoch()
 
     @property
     def done(self) -> bool:
-        with self._ours.limit_of_the_run():
-            return bool(self._plain.done)
+        return self._ours.was_ended or (not self._ours.must_go_back and bool(self._plain.done))
 
 
 class _EpochLoop(_Loop):
+    restarting: bool
+
     @property
     def _is_training_done(self) -> bool:
-        with self._ours.limit_of_the_run():
-            return bool(self._plain._is_training_done)
+        return self._ours.was_ended or bool(self._plain._is_training_done)
+
+    @property
+    def done(self) -> bool:
+        return self._ours.must_go_back or bool(self._plain.done)
 
     def reset(self) -> None:
         first = self._ours.first_batch
         with contextlib.nullcontext() if first is None else first.after_reset(self):
             self._plain.reset()
 
-    def advance(self, *args: Any, **kwargs: Any) -> None:
-        self._plain.advance(*args, **kwargs)
-        if self._ours.has_started:
-            self._ours.after_batch()
+    def on_run_start(self, fetcher: Any) -> None:
+        ours = self._ours
+        if not ours.is_training():
+            self._plain.on_run_start(fetcher)
+            return
+        ours.clock.begin_epoch()
+        if not ours.feed.goes_on_in(fetcher):
+            self._plain.on_run_start(fetcher)
+        ours.after_epoch_began(fetcher)
+
+    def advance(self, fetcher: Any) -> None:
+        ours = self._ours
+        loop: Any = self
+        has_no_batch = loop.val_loop.restarted_mid_evaluation or loop.restarted_on_last
+        is_resumed = self.restarting and has_no_batch and self._should_check_val_fx(fetcher)
+        if is_resumed or not ours.is_training():
+            self._plain.advance(fetcher)
+            return
+        with ours.batch():
+            self.restarting &= not ours.clock.has_moved
+            self._plain.advance(ours.feed.around(fetcher))
+
+    def on_advance_end(self, fetcher: Any) -> None:
+        with self._ours.muted():
+            self._plain.on_advance_end(fetcher)
 
     def update_lr_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:
-        with self._ours.updating(interval, update_plateau_schedulers):
-            self._plain.update_lr_schedulers(interval, update_plateau_schedulers)
+        with self._ours.updating() as is_due:
+            if is_due:
+                self._plain.update_lr_schedulers(interval, update_plateau_schedulers)
 
     def _should_check_val_fx(self, *args: Any) -> bool:
-        is_due = functools.partial(self._plain._should_check_val_fx, *args)
-        last = self._ours.last_step
-        return bool(is_due() if last is None else last.validates(is_due, self._ours.has_validated))
+        is_repeated = self._ours.clock.is_repeated and not self.trainer.should_stop
+        return not is_repeated and bool(self._plain._should_check_val_fx(*args))
 
 
 class _ValidationLoop(_Loop):
     def run(self) -> Any:
-        return self.trainer.strategy._validate(self._plain.run)
+        if not (self._ours.is_training() and self._ours.clock.has_missed_epoch):
+            return self.trainer.strategy._validate(self._plain.run)
+        with trainer_idle.short_validation(self):
+            return self._plain.run()
 
 
 @functools.cache
@@ -100,184 +161,253 @@ def _subclass(ours: type, theirs: type) -> type:
     return type(theirs.__name__, (ours, theirs), {})
 
 
+class Feed:
+    """Stands for the Trainer's data fetcher, whose passes need not end with the run's epochs.
+
+    An idle batch is a copy of the next one that trains, so no sample is skipped.
+    """
+
+    def __init__(self, trainer: Any, learner: Learner, clock: TrainerClock) -> None:
+        self._trainer = trainer
+        self._learner = learner
+        self._clock = clock
+        self._fetcher: Any = None
+        self._held: tuple[Any, Any] | None = None  # the iterator, and what it has given
+
+    def around(self, fetcher: Any) -> Any:
+        """Return what the loop is to fetch from. A step that takes the iterator fetches itself."""
+        if trainer_idle.is_kind(fetcher, ["_DataLoaderIterDataFetcher"]):
+            return fetcher
+        self._fetcher = fetcher
+        return self
+
+    def goes_on_in(self, fetcher: Any) -> bool:
+        """Return whether a new epoch reads on in the last one's pass, which is not over.
+
+        A dealt loader need not: its next pass begins behind the last batch that was trained.
+        """
+        if fetcher is not self._fetcher or not self._clock.has_moved:
+            return False
+        reading = self._learner.data_position.reading
+        is_dealt = reading is not None and bool(reading.draws)
+        return self._held is not None or not (fetcher.done or is_dealt)
+
+    @property
+    def _counts_batches(self) -> bool:
+        return self._clock.has_moved and math.isfinite(self._trainer.num_training_batches)
+
+    @property
+    def done(self) -> bool:
+        """Whether the batch that was just fetched is the last of its epoch."""
+        if self._counts_batches or self._clock.is_idle:
+            return self._clock.is_at_epochs_end
+        return bool(self._fetcher.done)
+
+    def __next__(self) -> Any:
+        fetcher = self._fetcher
+        if self._held is None or self._held[0] is not fetcher.iterator:
+            fetched = next(fetcher, None) if self._counts_batches else next(fetcher)
+            fetched = fetched or next(iter(fetcher))
+            self._held = fetcher.iterator, fetched
+        fetched = self._held[1]
+        if self._clock.is_idle:
+            return guarded("a batch", fetched, copy.deepcopy, fetched)
+        self._held = None
+        return fetched
+
+
 class TrainerLoops:
     """Connects the loops of one fit with its learner, until `release`.
 
     Args:
-        first_step: the Trainer's `global_step` at position 0.
+        beginning: to which a rollback takes the Trainer.
         is_training: returns False during a search of the `Tuner`, which uses the same loops.
-        after_batch: is called when all hooks of a batch have run.
     """
 
     def __init__(
         self,
         trainer: Any,
         learner: Learner,
-        first_step: int,
+        origin: Origin,
+        beginning: Beginning,
         is_training: Callable[[], bool],
-        after_batch: Callable[[], None],
     ) -> None:
         self._trainer = trainer
         self._learner = learner
-        self._is_training = is_training
-        self.after_batch = after_batch
-        self._is_automatic = trainer.lightning_module.automatic_optimization
-        self._plan: EpochPlan | None = None
-        self._has_ended = False
-        self.first_step = first_step
-        self.has_validated = False
+        self.origin = origin
+        self.beginning = beginning
+        self.is_training = is_training
+        self.clock = TrainerClock(trainer, learner)
+        self.has_begun = False  # the loader is made, and the start hooks have run
+        self.feed = Feed(trainer, learner, self.clock)
         self.first_batch: FirstBatch | None = None  # of a learner whose data goes on
-        self.last_step: LastStep | None = None  # of a learner that ends at another step of its own
+        self.is_idle = False  # the present batch
+        self._is_automatic = trainer.lightning_module.automatic_optimization
+        self._was_ended = False
+        self._has_warned = False
+        self._in_batch = contextlib.ExitStack()
         epoch_loop = trainer.fit_loop.epoch_loop
         self._loops = trainer.fit_loop, epoch_loop, epoch_loop.val_loop
         for loop, ours in zip(self._loops, (_FitLoop, _EpochLoop, _ValidationLoop), strict=True):
             loop.__class__ = _subclass(ours, loop.__class__)
+
+    def begin(self) -> None:
+        """Called after the hooks that begin the training."""
+        self.has_begun = True
+        self.beginning.note_attributes(self._trainer)
+        if not self._learner.has_checkpoint:  # these hooks may have changed the rates
+            self.beginning.note_optimizers(self._trainer)
+        if self._learner.was_interrupted:  # `fit` has made its schedulers anew
+            self.go_back()
 
     def release(self) -> None:
         """Give the loops their own classes back."""
         for loop in self._loops:
             loop.__class__ = type(loop).__bases__[1]
 
-    @property
-    def has_started(self) -> bool:
-        """Whether the learner trains."""
-        return self._learner.counter is not None and self._is_training()
-
     # ------------------------------------------------------------------ the end
 
     @property
-    def is_at_max_steps(self) -> bool:
-        """Whether a plain Trainer would have reached its `max_steps` at this position."""
-        trainer = self._trainer
-        learner = self._learner
-        per_step = 1.0  # under manual optimization `global_step` counts the steps of all optimizers
-        made = learner.start_step + learner.own_steps
-        if not self._is_automatic and made:
-            per_step = (trainer.global_step - self.first_step) / made
-            per_step = min(per_step, len(trainer.optimizers))
-        plain_step = trainer.global_step + learner.skipped_steps * per_step
-        return bool(0 < trainer.max_steps <= plain_step)
+    def was_ended(self) -> bool:
+        """Whether `end` was called."""
+        return self._was_ended and self.is_training()
 
     @property
     def has_ended(self) -> bool:
         """Whether the run's end or `max_steps` forbids another step."""
-        return self._has_ended or self.is_at_max_steps
+        return self._was_ended or 0 < self._trainer.max_steps <= self._trainer.global_step
 
     def end(self) -> None:
         """Stop training before the next step, regardless of `min_steps` and `min_epochs`."""
-        self._has_ended = True
-        trainer = self._trainer
-        learner = self._learner
-        is_told = learner.session is not None and learner.session.finish_reason
-        if is_told or learner.max_steps != trainer.max_steps:  # `max_steps` is no early stop
-            trainer.should_stop = True
+        self._was_ended = True
+        if self._learner.session is not None and self._learner.session.finish_reason:
+            self._trainer.should_stop = True
 
-    def catch_up_with_last_step(self) -> None:
-        """If this batch was the last, do what the plain Trainer does after its last one."""
-        trainer = self._trainer
-        learner = self._learner
-        if not (learner.skipped_steps and self.has_ended) or self.last_step is not None:
-            return
-        if trainer.should_stop and not self.is_at_max_steps:
-            return
-        position = learner.read_position()
-        if not self._is_automatic:  # Lightning's loops then count each batch as a step
-            batches = trainer.fit_loop.epoch_loop.total_batch_idx + 1
-            position = round(trainer.max_steps * batches / max(1, trainer.global_step))
-            position -= self.first_step
-        self.last_step = LastStep(trainer, self.plan, position)
-        self.last_step.save(by_epochs=False)
-        self.last_step.log()
-
-    @contextlib.contextmanager
-    def limit_of_the_run(self) -> Iterator[None]:
-        """Replace the loop's `max_steps` in a `with` block, so that the run decides when it ends.
-
-        No code of the script runs while Lightning compares its step with this limit.
-        """
-        loop = self._trainer.fit_loop.epoch_loop
-        given = loop.max_steps
-        if self._is_training():
-            # a learner that comes after the end enters the loop, to get the final weights
-            is_due = self._plan is not None or loop.global_step >= given
-            loop.max_steps = loop.global_step if self.has_ended and is_due else -1
-        try:
-            yield
-        finally:
-            loop.max_steps = given
-
-    # ------------------------------------------------------------------ optimizers and schedulers
+    def plan_length(self) -> None:
+        """Tell the learner where the Trainer's epochs end, if that is before `max_steps`."""
+        length = self.clock.length()
+        if length is not None and not self._learner.has_finished:
+            limit = self._trainer.max_steps
+            self._learner.end_at(max(1, min(length, limit) if limit > 0 else length))
 
     @property
-    def plan(self) -> EpochPlan:
-        """The lengths of the epochs. Read it only once the training data is set up."""
-        if self._plan is None:
-            self._plan = EpochPlan(self._trainer, self.first_step)
-        return self._plan
+    def _is_after_training(self) -> bool:
+        """Whether this epoch only measures the statistics of BatchNorm for averaged weights."""
+        return 0 < self.clock.epochs <= self._trainer.current_epoch
+
+    # ------------------------------------------------------------------ epochs
+
+    @property
+    def must_go_back(self) -> bool:
+        """Whether the run has gone back too far for the Trainer to wait until it returns."""
+        may_train = not (self._learner.has_finished or self._trainer.should_stop)
+        return may_train and self.is_training() and self.clock.lag < -NEAR
+
+    def refuse_pruning(self) -> None:
+        """Raise SettingError if a callback prunes, since masks can be neither redone nor undone."""
+        if any(trainer_idle.is_kind(own, ["ModelPruning"]) for own in self._trainer.callbacks):
+            raise SettingError(CANNOT_PRUNE.format(step=self._learner.read_position()))
+
+    def go_back(self) -> None:
+        """Put the Trainer's counters where its fit began."""
+        begin_epoch(self._trainer, self.origin.epoch)
+        self._trainer.fit_loop._last_train_dl_reload_epoch = -math.inf
+        self.clock.begin_again(self.origin.global_step)
+        self.first_batch = None
+
+    def before_epoch(self) -> None:
+        """Called before the hooks that begin an epoch."""
+        if self.must_go_back:
+            self.refuse_pruning()
+            self._learner._joined.copies.settle()
+            self.beginning.restore(self._trainer)
+            self.go_back()
+            self.read_optimizers()
+        trainer = self._trainer
+        if not self.is_training():
+            return
+        if (
+            self._learner.adapter.options.start_epoch == "run"
+            and not trainer.fit_loop.restarted_mid_epoch
+        ):
+            while trainer.current_epoch + 1 != self.clock.epochs and self.clock.skip_epoch():
+                set_epoch(trainer, trainer.current_epoch + 1)
+        if self._is_after_training:
+            trainer.strategy._hand_in()
+
+    def after_epoch_began(self, fetcher: Any) -> None:
+        """Called after these hooks, which may have changed the epoch's length."""
+        first = self.first_batch
+        if first is not None and first.fetched is not None:
+            fetcher.fetched = first.fetched
+            first.fetched = None
+            self.clock.has_moved |= fetcher.fetched != self._trainer.fit_loop.batch_idx + 1
+        self.plan_length()
+
+    def muted(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which the hooks of the present epoch run."""
+        if self.clock.has_missed_epoch and self.is_training():
+            return trainer_idle.missed_epoch(self._trainer)
+        return contextlib.nullcontext()
+
+    # ------------------------------------------------------------------ batches
+
+    @contextlib.contextmanager
+    def batch(self) -> Iterator[None]:
+        """Wrap a batch with all its hooks."""
+        strategy = self._trainer.strategy
+        if self._is_after_training:
+            self.is_idle = True
+            with self._in_batch:
+                yield
+            return
+        self.clock.before_batch()
+        self.is_idle = self.clock.is_idle
+        if self.is_idle and self.clock.is_over:
+            strategy._hand_in()  # the others wait for its last work
+        with self._in_batch:
+            if self.is_idle:
+                self._in_batch.enter_context(trainer_idle.idle_batch(self._trainer))
+                self._in_batch.enter_context(self.muted())
+            yield
+        strategy._after_batch()
+        self.clock.after_batch()
+        if not self._is_automatic:
+            self.plan_length()
+        if self.clock.has_moved and not self._has_warned and self._learner.counter is not None:
+            self._warn_of_schedulers()
+
+    def hold_optimizers(self) -> None:
+        """Keep the optimizers from stepping until the end of this batch."""
+        on_step = functools.partial(setattr, self.clock, "has_stepped_idly", True)
+        self._in_batch.enter_context(trainer_idle.idle_optimizers(self._trainer, on_step))
 
     def read_optimizers(self) -> None:
-        """Give the learner the optimizers and schedulers that the Trainer has now."""
-        trainer = self._trainer
-        learner = self._learner
-        configs = sorted(trainer.lr_scheduler_configs, key=lambda config: config.interval != "step")
-        schedulers = [config.scheduler for config in configs]
-        if self._is_automatic:
-            known = self._schedules()
-            module = trainer.lightning_module
-            schedulers = [
-                known.get(id(config.scheduler)) or TrainerSchedule(config, module, self.plan)
-                for config in configs
-            ]
-        learner.use(trainer.optimizers, schedulers)
-
-    def _schedules(self) -> dict[int, Schedule]:
-        return {id(schedule.given): schedule for schedule in self._learner.schedulers}
+        """Give the learner the optimizers that the Trainer has now."""
+        if self._trainer.optimizers != self._learner.optimizers:
+            self.beginning.release_replaced(self._trainer)
+            self._learner.use(self._trainer.optimizers, [])
 
     @contextlib.contextmanager
-    def updating(self, interval: str, is_for_plateau: bool) -> Iterator[None]:
-        """Wrap the Trainer's update of its schedulers.
+    def updating(self) -> Iterator[bool]:
+        """Wrap the Trainer's update of its schedulers, and yield whether it is due.
 
-        If the learner has strayed from its own count, the Trainer's scheduler steps are replaced by
-        those that lead to the learner's position.
+        The first comes right after the optimizer's step, so later hooks see the final counters.
         """
-        configs = self._trainer.lr_scheduler_configs
-        has_work = any(config.reduce_on_plateau or not is_for_plateau for config in configs)
-        if not (has_work and self._is_automatic and self.has_started):
-            yield
+        if not (self._is_automatic and self.is_training()):
+            yield True
             return
-        learner = self._learner
-        loop = self._trainer.fit_loop.epoch_loop
-        self.read_optimizers()
-        schedules = learner.rates.schedules
-        schedules.observe(learner.own_steps)
-        with self._gate(is_open=not (schedules.has_strayed or learner.skipped_steps)):
-            yield
-        schedules.accept_rates()
-        if not is_for_plateau and (interval == "epoch" or not loop._num_ready_batches_reached()):
-            self.plan.observe()
-            learner.follow_schedules()
+        self.clock.after_batch()
+        yield not (self.clock.is_repeated or self.clock.has_scheduled)
+        if self._trainer.lr_scheduler_configs and self._learner.counter is not None:
+            self._learner.rates.schedules.accept_rates()
 
-    @contextlib.contextmanager
-    def _gate(self, is_open: bool) -> Iterator[None]:
-        """Intercept the Trainer's calls of `lr_scheduler_step` inside a `with` block.
-
-        If `is_open`, each call runs and is counted. Otherwise calls are dropped, except those for
-        schedulers that cannot follow the run.
-        """
-        module = self._trainer.lightning_module
-        known = self._schedules()
-        hook = module.lr_scheduler_step
-        is_attribute = "lr_scheduler_step" in vars(module)
-
-        def gate(scheduler: Any, metric: Any) -> None:
-            if is_open or known[id(scheduler)].obstacle:
-                hook(scheduler, metric)
-                known[id(scheduler)].at += 1
-
-        vars(module)["lr_scheduler_step"] = gate
-        try:
-            yield
-        finally:
-            vars(module)["lr_scheduler_step"] = hook
-            if not is_attribute:
-                del vars(module)["lr_scheduler_step"]
+    def _warn_of_schedulers(self) -> None:
+        self._has_warned = True
+        for config in self._trainer.lr_scheduler_configs:
+            name = type(config.scheduler).__name__
+            is_by_epoch = self._is_automatic and config.interval == "epoch"
+            if trainer_idle.is_kind(config.scheduler, ["ReduceLROnPlateau"]):
+                self._learner._warn(BY_METRIC.format(name=name))
+            elif is_by_epoch and math.isinf(self._trainer.num_training_batches):
+                self._learner._warn(BY_OWN_PASSES.format(name=name))

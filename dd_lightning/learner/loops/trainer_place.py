@@ -1,8 +1,8 @@
-"""Puts the Trainer's epoch and batch counters where a restarted learner's data goes on.
+"""Lets a restarted Trainer go on in its checkpoint's epoch, and its loader at its own place.
 
 Lightning restores its counters from a checkpoint, but begins the loader again. Our loader goes on
 (`data/position.py`), often further than the checkpoint, since the syncer has heard of later
-batches. So the counters must follow it, or epochs and validations would end at other batches.
+batches. From the checkpoint on, the counters follow the run (`trainer_clock.py`).
 """
 
 from __future__ import annotations
@@ -15,9 +15,7 @@ from typing import Any
 
 from dd_lightning.learner.checkpoints import restore_rng
 from dd_lightning.learner.checks.guard import guarded
-from dd_lightning.learner.data.passes import Place
 from dd_lightning.learner.learner import Learner
-from dd_lightning.learner.loops.trainer_late import may_skip_epochs, set_epoch
 
 NOT_RESUMABLE = "You're resuming from a checkpoint that ended before the epoch ended"  # Lightning's
 
@@ -27,11 +25,13 @@ class FirstBatch:
     """The batch of its epoch at which the Trainer goes on.
 
     Attributes:
+        fetched: the batches of the loader's pass that it has left out, until the fetcher knows.
         ends_an_epoch_first: the checkpoint's epoch has no batches left, but Lightning still runs
             the hooks of its end.
     """
 
     index: int
+    fetched: int | None
     ends_an_epoch_first: bool = False
 
     @contextlib.contextmanager
@@ -48,7 +48,7 @@ class FirstBatch:
 
 
 def go_on(trainer: Any, learner: Learner) -> FirstBatch | None:
-    """Move the Trainer to the learner's place in its data; None if the data is not resumed."""
+    """Resume the Trainer and its loader; None if the data is not resumed."""
     loop = trainer.fit_loop
     position = learner.data_position
     limit = position.limit = trainer.num_training_batches
@@ -61,33 +61,25 @@ def go_on(trainer: Any, learner: Learner) -> FirstBatch | None:
         places = None
     if places is None:
         if "cut" in learner.restored and _has_trained_last_batch(trainer):
-            _begin_epoch(trainer, loop.epoch_progress.current.started)
+            begin_epoch(trainer, loop.epoch_progress.current.started)
         return None
     saved, known = places  # of the checkpoint, and the furthest that anybody has heard of
-    is_within = learner.has_checkpoint and _is_within_an_epoch(trainer, saved)
-    if saved.offset and not is_within:
-        saved = Place(saved.number + 1, 0)
-    target = max(saved, known.within(limit))
+    target = known.within(limit)
     position.go_on_at(target)
-    passes = target.number - saved.number
     must_reopen = target != known
-
-    first = FirstBatch(target.offset)
-    epochs = 0  # that it skips
-    if is_within and loop.restarted_mid_epoch and not passes:
+    is_within = learner.has_checkpoint and _is_within_an_epoch(trainer)
+    trained = loop.epoch_loop.batch_progress.current.processed
+    first = FirstBatch(trained if is_within else 0, target.offset)
+    if not learner.has_checkpoint or (is_within and loop.restarted_mid_epoch):
         pass  # Lightning goes on in this epoch
-    elif not is_within and not passes and _has_validation_to_end(trainer):
+    elif not is_within and _has_validation_to_end(trainer):
         first.ends_an_epoch_first = True
-    elif learner.has_checkpoint:
-        epoch = loop.epoch_progress.current.started - (1 if is_within else 0)
-        epochs = passes if may_skip_epochs(trainer) else min(passes, 1 if is_within else 0)
+    else:
         must_reopen |= loop.restarted_mid_epoch  # the random states were restored once more
-        _begin_epoch(trainer, epoch + epochs)
-    elif may_skip_epochs(trainer):
-        set_epoch(trainer, max(trainer.current_epoch, target.number))
-
+        begin_epoch(trainer, loop.epoch_progress.current.started - is_within)
     if learner.has_checkpoint:
-        learner.skip_batches(epochs * limit + target.offset - saved.offset)
+        saved = saved.within(limit)
+        learner.skip_batches((target.number - saved.number) * limit + target.offset - saved.offset)
     if must_reopen:
         if "rng" in learner.restored:
             restore_rng(learner.restored["rng"])
@@ -107,14 +99,11 @@ def changes_datamodule(trainer: Any, checkpoint: Mapping[str, Any]) -> bool:
     return guarded("the data module's state", True, lambda: repr(saved) != repr(data.state_dict()))
 
 
-def _is_within_an_epoch(trainer: Any, saved: Place) -> bool:
+def _is_within_an_epoch(trainer: Any) -> bool:
     """Return whether the checkpoint's epoch has batches left, also if a stop has ended it."""
     loop = trainer.fit_loop
-    if _has_trained_last_batch(trainer) or saved.offset >= trainer.num_training_batches:
-        return False
-    done = loop.epoch_loop.batch_progress.current.processed
-    is_in_first_step = loop.restarted_mid_epoch and done < trainer.accumulate_grad_batches
-    return bool(saved.offset or is_in_first_step)
+    has_begun = loop.restarted_mid_epoch or loop.epoch_loop.batch_progress.current.processed
+    return bool(has_begun) and not _has_trained_last_batch(trainer)
 
 
 def _has_trained_last_batch(trainer: Any) -> bool:
@@ -131,7 +120,14 @@ def _has_validation_to_end(trainer: Any) -> bool:
     return bool(is_after_batch and loop.epoch_loop._should_check_val_fx(loop._data_fetcher))
 
 
-def _begin_epoch(trainer: Any, epoch: int) -> None:
+def set_epoch(trainer: Any, epoch: int) -> None:
+    """Make this the epoch that the Trainer begins next."""
+    progress = trainer.fit_loop.epoch_progress
+    for tracker in (progress.total, progress.current):
+        tracker.ready = tracker.started = tracker.processed = tracker.completed = epoch
+
+
+def begin_epoch(trainer: Any, epoch: int) -> None:
     """Begin an epoch with all its hooks. Lightning would end the checkpoint's epoch once more."""
     loop = trainer.fit_loop
     with _without_warning():

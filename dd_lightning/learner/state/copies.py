@@ -1,72 +1,159 @@
-"""A teacher or an EMA beside the model begins with the run's first weights, as the model does."""
+"""Copies of the model that a script keeps beside it: a fixed reference, a teacher or an EMA.
+
+Every learner makes them from the first weights. A fixed reference must stay so, whereas an average
+must be of the run's weights. They look alike until training changes one, so a learner that has
+taken over trained weights watches them, and gives these weights to each copy that moves.
+"""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator, Sequence
+import itertools
+import weakref
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
-from dd_lightning.learner.attachment import Attachment
-from dd_lightning.learner.group import Group
 from dd_lightning.learner.shards import local_part
+from dd_lightning.learner.state.sample import copied_sample
+from dd_lightning.lightnings import FABRICS, PACKAGES
 
-TOO_LATE = (
-    "a copy of the model was set up beside it, and the run has merged before this learner began, "
-    "so the copy keeps this learner's own first weights. That is right for a fixed reference "
-    "model. Make an EMA or a teacher a submodule of the model: it is then averaged and exported."
-)
-
-
-@contextlib.contextmanager
-def following(
-    model: nn.Module,
-    others: Sequence[nn.Module],
-    syncers: Sequence[Attachment],
-    group: Group | None,
-    warn: Callable[[str], None],
-) -> Iterator[None]:
-    """Keep copies of the model equal to it while a `with` block loads the run's initial weights.
-
-    A copy is a module in `others` that equals the model or one of its children. If the block loads
-    weights that were already merged, the copies stay unchanged and a warning is given. Every rank
-    must call this.
-    """
-
-    def everywhere(holds: bool) -> bool:
-        return holds if group is None else all(row[0] for row in group.all_gather([holds]))
-
-    pairs = [
-        (other, source)
-        for other in others
-        for source in (model, *model.children())
-        if everywhere(_are_equal(other, source))
-    ]
-    yield
-    if not pairs:
-        return
-    fragments = (fragment for syncer in syncers for fragment in syncer.core.fragments)
-    is_before_first_merge = all(fragment.version[1] == 0 for fragment in fragments)
-    if not everywhere(is_before_first_merge):
-        warn(TOO_LATE)
-        return
-    for other, source in pairs:
-        for own, first in zip(_weights(other), _weights(source), strict=True):
-            own.copy_(first)
+DEPTH = 4  # of attributes and containers, down to which copies are looked for
+MOST_ITEMS = 64  # of a container that are looked into
+EVERY = 16  # steps between two looks, after as many first ones; a look waits for the device
+OF_TORCH = frozenset(vars(nn.Module()))
+FRAMEWORKS = (*PACKAGES, *FABRICS, "torch.", "dd_lightning.", "transformers.", "accelerate.")
 
 
-def _weights(module: nn.Module) -> list[Tensor]:
+class _Copy:
+    """Tensors that were equal to the model's. They are not kept alive."""
+
+    def __init__(self, own: Sequence[Tensor], source: Sequence[Tensor]) -> None:
+        self._own = [weakref.ref(tensor) for tensor in own]
+        self._source = list(source)
+        self._trained = [at for at, tensor in enumerate(source) if tensor.requires_grad][-3:]
+        self.first = self.samples()
+
+    def samples(self) -> list[Tensor]:
+        tensors = (self._own[at]() for at in self._trained)
+        return [copied_sample(tensor).cpu() for tensor in tensors if tensor is not None]
+
+    @property
+    def has_moved(self) -> bool:
+        return not all(map(torch.equal, self.samples(), self.first))
+
+    def take_weights(self) -> None:
+        for reference, source in zip(self._own, self._source, strict=True):
+            if (tensor := reference()) is not None and _part(tensor).shape == _part(source).shape:
+                _part(tensor).copy_(_part(source))
+
+
+class Copies:
+    """Finds the copies before the global weights are loaded, and keeps the averages up to date."""
+
+    def __init__(self) -> None:
+        self._found: list[_Copy] = []
+        self._watched: list[_Copy] = []
+        self._looks = 0
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), ()
+
+    def find(self, model: nn.Module, holders: Iterable[Any], shared: Collection[int]) -> None:
+        """Look for copies of the model or its parts among the attributes of `holders`.
+
+        Args:
+            shared: the ids of the tensors that are exchanged with the run, and so are no copies.
+        """
+        sources = [
+            tensors
+            for module in model.modules()
+            for tensors in _lists_of(module)
+            if any(tensor.requires_grad and id(tensor) in shared for tensor in tensors)
+        ]
+        seen: set[int] = set()
+
+        def visit(thing: Any, depth: int) -> None:
+            if id(thing) in seen or depth > DEPTH:
+                return
+            seen.add(id(thing))
+            own = _tensors_of(thing)
+            if own and not any(id(tensor) in shared for tensor in own):
+                source = next((other for other in sources if _are_equal(own, other)), None)
+                if source is not None:
+                    self._found.append(_Copy(own, source))
+                    return
+            for inner in _contents(thing, is_holder=not depth):
+                visit(inner, depth + 1)
+
+        for holder in holders:
+            visit(holder, 0)
+
+    def after_load(self, are_first_weights: bool) -> None:
+        """The model has taken over the global weights, at the start or after a rollback."""
+        self._watched = [] if are_first_weights else list(self._found)
+        self._looks = 0
+        for copy in self._found if are_first_weights else ():
+            copy.take_weights()
+            copy.first = copy.samples()
+        self.look()
+
+    def look(self) -> None:
+        """Give the model's weights to the watched copies that have moved. Call it after a step."""
+        self._looks += 1
+        if self._looks <= EVERY or not self._looks % EVERY:
+            for copy in [copy for copy in self._watched if copy.has_moved]:
+                copy.take_weights()
+                self._watched.remove(copy)
+
+
+def _part(tensor: Tensor) -> Tensor:
+    return local_part(tensor.detach())
+
+
+def _state_of(module: nn.Module) -> list[Tensor]:
+    """Return the tensors in the order of a `state_dict`, which may be a collective call."""
     return [
-        local_part(parameter.detach())
-        for parameter in module.parameters()
-        if not nn.parameter.is_lazy(parameter)
+        tensor
+        for part in module.modules()
+        for tensor in (*part.parameters(recurse=False), *part.buffers(recurse=False))
+        if not is_lazy(tensor)
     ]
 
 
-def _are_equal(module: nn.Module, other: nn.Module) -> bool:
-    ours = _weights(module)
-    theirs = _weights(other)
-    return 0 < len(ours) == len(theirs) and all(
-        torch.equal(own, its.to(own)) for own, its in zip(ours, theirs, strict=True)
+def _lists_of(module: nn.Module) -> Iterator[list[Tensor]]:
+    """Yield the lists of a module's tensors of which scripts keep averages."""
+    parameters = [parameter for parameter in module.parameters() if not is_lazy(parameter)]
+    yield _state_of(module)
+    yield parameters
+    yield [parameter for parameter in parameters if parameter.requires_grad]
+
+
+def _tensors_of(thing: Any) -> list[Tensor]:
+    if isinstance(thing, nn.Module):
+        return _state_of(thing)
+    items = thing.values() if isinstance(thing, Mapping) else thing
+    is_listed = isinstance(thing, dict | list | tuple)
+    return list(items) if is_listed and all(isinstance(item, Tensor) for item in items) else []
+
+
+def _contents(thing: Any, is_holder: bool) -> Iterable[Any]:
+    if isinstance(thing, dict | list | tuple):
+        return itertools.islice(thing.values() if isinstance(thing, dict) else thing, MOST_ITEMS)
+    attributes = getattr(thing, "__dict__", {})
+    if isinstance(thing, nn.Module):
+        others = (value for name, value in attributes.items() if name not in OF_TORCH)
+        return [*thing.children(), *others]
+    is_of_script = not (type(thing).__module__.startswith(FRAMEWORKS) or callable(thing))
+    return attributes.values() if is_holder or is_of_script else ()
+
+
+def _are_equal(ours: Sequence[Tensor], theirs: Sequence[Tensor]) -> bool:
+    """An average of equal weights may differ from them by its rounding."""
+    pairs = (tuple(map(_part, pair)) for pair in zip(ours, theirs, strict=True))
+    return len(ours) == len(theirs) and all(
+        own.shape == its.shape and torch.allclose(copied_sample(own), copied_sample(its).to(own))
+        for own, its in pairs
     )

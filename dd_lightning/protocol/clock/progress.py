@@ -16,6 +16,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from dd_lightning.protocol import worth
 from dd_lightning.protocol.clock.corrections import Corrections
 from dd_lightning.protocol.clock.sizes import Size, reached_by_most, size_of
@@ -94,14 +96,12 @@ class RunProgress:
 
     def _compare_length(self, member: Member) -> None:
         run = self.run
-        own = member.join.max_steps
+        own = member.given_steps
         others = (
-            peer.join.max_steps
-            for peer in run.live
-            if peer is not member and self.speed.follows(peer)
+            peer.given_steps for peer in run.live if peer is not member and self.speed.follows(peer)
         )
         length = next(others, run.config.max_steps)
-        if length not in (None, own) and run.config.budget_tokens is None:
+        if own and length not in (None, own) and run.config.budget_tokens is None:
             run.warn_once(
                 f"length {member.learner}",
                 f"learner {member.learner} has max_steps={own}, the run has {length}: their "
@@ -115,6 +115,8 @@ class RunProgress:
         run = self.run
         pace = member.pace
         member.bound = message.bound or member.bound
+        if message.max_steps not in (None, member.join.max_steps):
+            member.join = replace(member.join, max_steps=message.max_steps)
         if steps:
             self.speed.pauses.stepped(member, steps, now)
         pace.step_s = typical_step_s(member)

@@ -19,6 +19,7 @@ from dd_lightning.protocol.run_state import SyncerPlugin
 
 COMPARED = 8  # earlier learners with which each one is compared
 MOST_RATIO = 1.25  # between the lengths of two trainings
+MOST_BY_EPOCHS = 1.02  # the same, if epochs give them and the run's clock ends them
 # Fewer leaked samples, or a smaller share of the compared ones, may be duplicates in the data.
 LEAST_LEAKED = 5
 LEAST_SHARE = 0.25
@@ -76,16 +77,27 @@ class DataComparison(SyncerPlugin):
         others = [row for row in self._earlier if row[0].data_slot != member.data_slot]
         faults = (self._fault(name, own, other.learner, theirs) for other, _, theirs in others)
         fault = next(filter(None, faults), "")
-        if own.asks:
-            self.run.say(member.session, DataVerdict(member.generation, fault and f"{fault}."))
-        if fault:
-            self.run.warn_once(f"data of {name}" if own.asks else "data", fault)
-        if fault and own.asks:
+        refusal = fault if own.asks else ""
+        if own.asks_length and self.run.config.algorithm.shares_clock:
+            by_epochs = (
+                (other.learner, theirs)
+                for other, is_by_steps, theirs in others
+                if theirs.steps and not is_by_steps
+            )
+            lengths = (_unequal(name, own, *pair, MOST_BY_EPOCHS) for pair in by_epochs)
+            refusal = refusal or next(filter(None, lengths), "")
+        if own.asks or own.asks_length:
+            self.run.say(member.session, DataVerdict(member.generation, refusal and f"{refusal}."))
+        if refusal:
+            self.run.warn_once(f"data of {name}", refusal)
             return
+        if fault:
+            self.run.warn_once("data", fault)
         self.run.withdraw(f"data of {name}")
         for other, other_by_steps, theirs in others:
-            if not (by_steps and other_by_steps):  # their `max_steps` were compared at the join
-                self._compare_lengths(name, own, other.learner, theirs)
+            text = _unequal(name, own, other.learner, theirs, MOST_RATIO)
+            if text and not (by_steps and other_by_steps):  # these were compared at the join
+                self.run.warn_once("unequal lengths", text)
         self._earlier.append((member, by_steps, own))
 
     def _fault(self, name: str, own: DataSummary, other: str, theirs: DataSummary) -> str:
@@ -105,17 +117,16 @@ class DataComparison(SyncerPlugin):
                 self.run.warn_once("same batches", text)
         earlier.append((name, own.drawn))
 
-    def _compare_lengths(
-        self, name: str, own: DataSummary, other: str, theirs: DataSummary
-    ) -> None:
-        lengths = (own.steps, theirs.steps)
-        words = {"unit": "steps", "steps": max(lengths)}
-        if not all(lengths):
-            lengths = (own.batches, theirs.batches)
-            words = {"unit": "batches an epoch", "steps": "N"}
-        if 0 < MOST_RATIO * min(lengths) < max(lengths):
-            text = UNEQUAL.format(name, lengths[0], other, lengths[1], **words)
-            self.run.warn_once("unequal lengths", text)
+
+def _unequal(name: str, own: DataSummary, other: str, theirs: DataSummary, ratio: float) -> str:
+    """Return a sentence if the trainings' lengths differ by more than this ratio, or else ""."""
+    lengths = (own.steps, theirs.steps)
+    words = {"unit": "steps", "steps": max(lengths)}
+    if not all(lengths):
+        lengths = (own.batches, theirs.batches)
+        words = {"unit": "batches an epoch", "steps": "N"}
+    is_unequal = 0 < ratio * min(lengths) < max(lengths)
+    return UNEQUAL.format(name, lengths[0], other, lengths[1], **words) if is_unequal else ""
 
 
 def _leak(name: str, own: DataSummary, other: str, theirs: DataSummary) -> str:

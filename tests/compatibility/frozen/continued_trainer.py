@@ -20,6 +20,8 @@ class Rates(pl.Callback):
         self.all = []
 
     def on_train_batch_start(self, trainer, *_):
+        if getattr(trainer.strategy, "is_idle", False):
+            return
         toy.pace()
         self.all.append(
             (trainer.strategy.schedule_step, trainer.optimizers[0].param_groups[0]["lr"])

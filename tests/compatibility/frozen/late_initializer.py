@@ -1,4 +1,4 @@
-"""A late learner initializes its model and waits for epoch 0, and trains the run's weights."""
+"""A late learner initializes its model, and trains the run's weights."""
 
 import time
 
@@ -14,7 +14,7 @@ class Module(toy.Module):
         torch.nn.init.zeros_(self.net.bias)
 
     def training_step(self, batch, index):
-        if self.current_epoch == 0 and index == 0:
+        if not (hasattr(self, "trained") or getattr(self.trainer.strategy, "is_idle", False)):
             self.trained = self.net.bias.item()
         return self.net(batch)
 

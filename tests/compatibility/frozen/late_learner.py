@@ -1,4 +1,4 @@
-"""A late learner's `on_train_start` sees trained weights, and its epoch is the run's."""
+"""If asked, a late learner's `on_train_start` sees trained weights. Its epoch is the run's."""
 
 import time
 
@@ -21,7 +21,9 @@ class Module(toy.Module):
 def main():
     if toy.me() == 1:
         toy.wait_for("trains-0")
-    toy.trainer(max_steps=toy.STEPS).fit(module := Module(), toy.loader())
+    options = {"data": "seed", "start_weights": "global", "start_epoch": "run"}
+    strategy = toy.dd_lightning.DecoupledDiLoCoStrategy(**options)
+    toy.trainer(strategy=strategy, max_steps=toy.STEPS).fit(module := Module(), toy.loader())
     return module.copied, *module.counts[0]
 
 

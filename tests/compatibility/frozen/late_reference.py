@@ -15,7 +15,7 @@ class Module(toy.Module):
         self.reference = self.net(torch.zeros(1))["loss"].item()
 
     def training_step(self, batch, index):
-        if self.trained is None:
+        if self.trained is None and not getattr(self.trainer.strategy, "is_idle", False):
             self.trained = self.net.bias.item()
         return self.net(batch)
 

@@ -81,7 +81,14 @@ def loader():
 
 def fit(batches, data="auto"):
     """Return the samples of one epoch under the Trainer."""
-    together = pl.callbacks.LambdaCallback(on_train_start=lambda *_: meet("joined"))
+
+    def keep_pace(trainer, *_):
+        if trainer.num_training_batches < float("inf"):  # else a slow learner would read less
+            meet(f"step{trainer.global_step}")
+
+    together = pl.callbacks.LambdaCallback(
+        on_train_start=lambda *_: meet("joined"), on_train_batch_start=keep_pace
+    )
     trainer(data, callbacks=[together]).fit(module := Module(), batches)
     return module.net.seen
 

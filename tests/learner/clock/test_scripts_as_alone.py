@@ -62,20 +62,17 @@ def wrong_rates(run, alone, excuses=()):
     wrong = []
     for learner in (0, 1):
         has_strayed = False
-        shown_from = 1  # the epoch by which the loop has shown how often it steps a scheduler
         for step in run.rates(learner):
             has_strayed |= step.position != step.made
             if learner and step.made == run.events.interrupt_at:
                 has_strayed = True
-                if run.script.loop == "manual" and step.made % BATCHES:
-                    shown_from = step.epoch + 2  # Lightning begins this one again, so it is longer
             plain = alone.rates[step.position]
             is_later = max(step.epoch, plain.epoch) >= SECOND_PHASE
             own, right = step.rates, plain.rates
             named = set(excuses if has_strayed else ())
-            if "told_epoch" in named or ("epoch" in named and step.epoch < shown_from):
+            if "told_epoch" in named or ("epoch" in named and step.epoch < 1):
                 continue
-            if is_later and named & {"new_optimizer", "shorter_epochs"}:
+            if is_later and "new_optimizer" in named:
                 continue
             if "new_group" in named:
                 own, right = without_added_group(step), without_added_group(plain)
@@ -105,24 +102,26 @@ def check_last_hooks(run, alone):
 
 
 def check(run, alone):
-    script, by_epochs = run.script, "max_epochs" in run.script.habits
+    script = run.script
     assert not run.rows("guard") and run.tape[-1]["status"] == "finished"
     for learner in (0, 1):
         assert all(step.position < len(alone.rates) for step in run.rates(learner))
     assert max(step.position for step in run.rates(0)[-3:]) >= len(alone.rates) - 1 - NEAR
     merged = [row for row in run.rows("contribution") if row["verdict"] == "accepted"]
-    if not (by_epochs and run.events.rollback):
-        assert max(row["step"] for row in merged if row["learner"] == "0") == len(run.rates(0))
+    assert max(row["step"] for row in merged if row["learner"] == "0") == len(run.rates(0))
     named = [habit for habit, words in script.excuses.items() if words in str(run.warnings)]
-    assert wrong_rates(run, alone, named) == []
+    wrong = wrong_rates(run, alone, named)
+    has_phase = {"new_optimizer", "new_group", "rate_by_hand"}.intersection(script.habits)
+    if has_phase and run.events.rollback and run.machines[-1].training.saved:
+        wrong = [row for row in wrong if not row[0]]  # it was built in its checkpoint's phase
+    assert wrong == []
     check_last_hooks(run, alone)
     if not script.excuses:
         assert not [text for text in run.warnings if "the script" in text or "not follow" in text]
     for rollback in run.rows("rollback"):
-        assert any("missing from" in text for text in run.warnings) == by_epochs
-        if not by_epochs:
-            reloaded = max(row["step"] for row in run.rows("reload") if row["learner"] == "0")
-            assert len(run.rates(0)) - reloaded >= STEPS - rollback["to_step"] - 2 * NEAR
+        assert not any("missing from" in text for text in run.warnings)
+        reloaded = max(row["step"] for row in run.rows("reload") if row["learner"] == "0")
+        assert len(run.rates(0)) - reloaded >= len(alone.rates) - rollback["to_step"] - 2 * NEAR
 
 
 ONCE_FAILED = [1798941625, 1798962549, 1798962550, 1798962596]
@@ -137,8 +136,6 @@ def test_a_drawn_script_trains_as_it_would_alone(play, seed):
     if events.rollback:  # a script that is bounded by epochs may be shorter
         rollback = (min(events.rollback[0], len(plain.rates) - 1), events.rollback[1])
         events = dataclasses.replace(events, rollback=rollback)
-    if "max_epochs" in script.habits:  # Lightning itself repeats an epoch, with a new schedule
-        events = dataclasses.replace(events, interrupt_at=None)
     print(script, events)
     check(play(script, events), plain)
 
@@ -200,10 +197,3 @@ def test_a_rollback_to_a_step_not_reached_or_to_damaged_weights_changes_nothing(
     assert main(["rollback", str(run), "--to-step", "30"]) == 2
     assert "is damaged" in capsys.readouterr().err
     assert read_history(run / "syncer") == history
-
-
-def test_a_late_learner_says_if_its_epochs_end_before_it_has_repeated_the_steps(play):
-    """It goes back by fewer steps than it has skipped at its start."""
-    run = play(Script(habits=("the_runs_epochs",)), Events(late_by=33, rollback=(50, 40)))
-    assert run.rates(1)[-1].position < STEPS - 1
-    assert any("learner 1: its loop has ended at step" in text for text in run.warnings)

@@ -457,7 +457,8 @@ class Module(pl.LightningModule):
 
     def training_step(self, batch, index):
         ids = [part.tolist() for part in batch] if isinstance(batch, list) else batch.tolist()
-        self.seen.append((self.current_epoch, index, ids))
+        if not self.trainer.strategy.is_idle:
+            self.seen.append((self.current_epoch, index, ids))
         scheduled = RATE * DECAY**self.trainer.strategy.schedule_step
         assert self.optimizers().param_groups[0]["lr"] == pytest.approx(scheduled)
         return self.layer(torch.ones(1)).square()

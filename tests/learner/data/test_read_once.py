@@ -142,7 +142,7 @@ def fabric(net, loaders, options, steps, epochs):
 def trainer(net, loaders, options, steps, epochs):
     class Module(pl.LightningModule):
         def training_step(self, batch, _):
-            return self.net(**inputs_of(batch))
+            return None if self.trainer.strategy.is_idle else self.net(**inputs_of(batch))
 
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters())
@@ -336,8 +336,15 @@ def test_all_samples_come_equally_often_at_unequal_speeds(play, kind, failure):
 @pytest.mark.parametrize("kind", ["ordered", "shuffled"])
 @pytest.mark.parametrize("loop", LOOPS)
 def test_an_epoch_reads_every_sample_once(play, loop, kind):
-    run = play(Story(loop, kind, ((1, 24), (3, 50)), steps=None, epochs=1))
+    """A Trainer's epoch is on the run's clock, so its learners must keep pace to read it all."""
+    second = (1, 24) if loop in (trainer, hugging_face) else (3, 50)
+    run = play(Story(loop, kind, ((1, 24), second), steps=None, epochs=1))
     assert sorted(run.trained) == list(range(SAMPLES))
+
+
+def test_a_slow_trainer_ends_its_epoch_with_the_others_and_repeats_nothing(play):
+    run = play(Story(trainer, "shuffled", ((1, 24), (3, 24)), steps=None, epochs=1))
+    assert not run.repeats and 0.6 * SAMPLES < len(run.trained) < 0.8 * SAMPLES
 
 
 def test_a_mean_over_the_training_loader_is_that_of_plain_pytorch(play):

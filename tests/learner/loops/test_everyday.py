@@ -40,10 +40,11 @@ ROWS = [{"x": x} for x in torch.randn(100, 3, generator=torch.Generator().manual
 
 
 @pytest.fixture(autouse=True)
-def running(monkeypatch, tmp_path):
+def running(monkeypatch, tmp_path, request):
     monkeypatch.chdir(tmp_path)
     timeouts = {"stay": WAIT_S, "rejoin": WAIT_S}
     algorithm = {"preset": "auto", "min_learners": 1, "quorum": 1}
+    algorithm |= getattr(request, "param", {})
     with memory_syncers(monkeypatch) as start:
         yield start(
             SyncerConfig.load({"learners": 2, "algorithm": algorithm, "timeouts": timeouts})
@@ -162,7 +163,9 @@ def test_a_workers_copy_knows_the_learners_slot_and_cannot_train():
 
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("mistake", ["", "ends alone", "give the split a seed"])
+@pytest.mark.parametrize("running", [{"clock": "own"}], indirect=True, ids=["own clock"])
 def test_unequal_lengths_and_unequal_splits_are_warned_of_or_refused(running, loop, mistake):
+    """The learners come in turn, so on the run's clock the second would have nothing to train."""
     for index in (0, 1):
         seed = torch.Generator().manual_seed(index if "seed" in mistake else 0)
         train, held_out = random_split(ROWS, [80, 20], seed)
@@ -173,6 +176,13 @@ def test_unequal_lengths_and_unequal_splits_are_warned_of_or_refused(running, lo
             loop(str(index), train, held_out, Probe())
     for words in ("ends alone", "give the split a seed"):
         assert warned(running, words) == (words == mistake)
+
+
+@pytest.mark.parametrize("loop", [trainer, hugging_face])
+def test_a_trainer_whose_epochs_give_another_length_is_refused(loop):
+    loop("0", ROWS[:30], ROWS[-4:], Probe())
+    with pytest.raises(SettingError, match="give each `max_steps="):
+        loop("1", ROWS[:80], ROWS[-4:], Probe())
 
 
 @pytest.mark.parametrize(
@@ -195,6 +205,8 @@ def test_a_fit_goes_on_after_ctrl_c_and_a_new_model_is_told_of_the_runs_weights(
     caplog.set_level("INFO", "dd_lightning")
 
     def count(module, _):
+        if module.trainer.strategy.is_idle:
+            return
         steps.append(module.global_step)
         if len(steps) in (8, 10):
             raise KeyboardInterrupt

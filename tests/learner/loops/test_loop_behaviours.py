@@ -130,6 +130,7 @@ def running(syncer, tmp_path, monkeypatch):
         "fragments": 1,
         "quorum": 1,
         "min_learners": 1,
+        "clock": "own",  # learners that come in turn each train their epoch
     }
     timeouts = {"stay": WAIT_S, "finish": WAIT_S}
     return syncer(SyncerConfig.load({"algorithm": algorithm, "learners": 2, "timeouts": timeouts}))
@@ -298,7 +299,6 @@ def test_a_copy_that_fabric_has_set_up_gets_the_first_weights_only(running, is_l
     first.leave()
     assert_equal(values(teacher), values(Net(1 if is_late else 0)))
     assert_equal(values(stranger), values(Net(2)))
-    assert ("a copy of the model" in said(running, "warning")) == is_late
 
 
 def test_fabric_keeps_a_validation_whole_and_each_learners_checkpoint(running):

@@ -451,4 +451,4 @@ def test_hugging_faces_trainer_evaluates_its_last_step_after_a_late_start(syncer
         "transformers.Trainer.evaluate", lambda own, **_: evaluated.append(own.state.global_step)
     )
     loops.hugging_face(Net(), Rows(0), 10, arguments=arguments, learner="0")
-    assert set(evaluated) == {2}
+    assert set(evaluated) == {10}

@@ -294,7 +294,8 @@ def test_a_learner_that_comes_back_under_max_epochs_ends_with_its_schedule(synce
     with pytest.raises(ZeroDivisionError):
         trainer(max_epochs=2).fit(module, loader())
     (again := trainer(max_epochs=2)).fit(module := Cycle(), loader())
-    assert (again.global_step, module.cycle.last_epoch) == (12, 32)
+    assert (again.global_step, module.cycle.last_epoch) == (32, 32)
+    assert again.strategy.own_steps == 12
 
 
 @pytest.mark.filterwarnings("ignore:Checkpoint directory .* exists and is not empty")

@@ -73,7 +73,7 @@ class FaultCallback(UncopiedCallback):
         self._slow_down()
         self._wakers = [waker for waker in self._wakers if waker.poll() is None]
         self._poisonings = [one for one in self._poisonings if one.goes_on()]
-        step = trainer.global_step
+        step = getattr(getattr(trainer, "strategy", None), "own_steps", trainer.global_step)
         for order in self._orders.read():
             if order["number"] not in self._done:
                 self._fire(pl_module, Fault(target=self._learner, **order), step)

@@ -9,7 +9,6 @@ import torch
 from torch.utils.data import DataLoader
 
 from dd_lightning.errors import SettingError
-from dd_lightning.learner.guesses.awaited_epoch import may_await_epoch
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
@@ -72,10 +71,9 @@ def test_options_choose_how_a_late_learner_begins(running, weights, epoch):
     module = Observer(lr=0.01)
     built = module.net(torch.ones(3)).item()
     fit_late(module, start_weights=weights, start_epoch=epoch)
-    assert (module.reference == built) == (weights == "script")
-    assert module.epochs[0] == (0 if epoch == "zero" else 2)
-    assert len(warnings_with(running, "`on_train_start` of Observer")) == (weights == "auto")
-    assert len(warnings_with(running, "start_epoch")) == (epoch == "auto")
+    assert (module.reference == built) == (weights != "global")
+    assert set(module.epochs) == ({2} if epoch == "run" else {0, 1, 2})
+    assert not warnings_with(running, "learner 1:")
 
 
 def test_an_ordinary_late_learner_says_how_it_begins_and_warns_of_nothing(running, caplog):
@@ -92,7 +90,7 @@ def test_an_ordinary_late_learner_says_how_it_begins_and_warns_of_nothing(runnin
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("weights", ["auto", "script"])
+@pytest.mark.parametrize("weights", ["auto", "global"])
 def test_a_teacher_in_hugging_faces_trainer(running, weights):
     import transformers
 
@@ -109,57 +107,12 @@ def test_a_teacher_in_hugging_faces_trainer(running, weights):
     quiet = {"report_to": [], "save_strategy": "no", "disable_tqdm": True, "use_cpu": True}
     for name in "01":
         arguments = transformers.TrainingArguments("out", max_steps=STEPS, **quiet)
-        callbacks = [DecoupledDiLoCoCallback(ADDRESS, name, start_weights=weights), Teacher()]
+        callbacks = [
+            DecoupledDiLoCoCallback(ADDRESS, name, data="none", start_weights=weights),
+            Teacher(),
+        ]
         transformers.Trainer(Net(), arguments, train_dataset=Rows(0), callbacks=callbacks).train()
-    assert (references[0] == references[1]) == (weights == "script")
-    assert len(warnings_with(running, "`on_train_begin` of Teacher")) == (weights == "auto")
-
-
-def is_second(trainer):
-    return trainer.current_epoch == 1
-
-
-def by_variable(trainer, _):
-    finished = trainer.current_epoch + 1
-    return finished == 2
-
-
-def is_last_by_variable(trainer, module):
-    finished = trainer.current_epoch + 1
-    return finished == module.epochs
-
-
-def ramp_with_a_first_line(trainer, _):
-    epoch = trainer.current_epoch
-    if epoch == 0:
-        print("the first epoch")
-    return min(1.0, epoch / 4)
-
-
-@pytest.mark.parametrize(
-    ("hook", "waits"),
-    [
-        (ramp_with_a_first_line, False),
-        (lambda trainer, _: (not trainer.current_epoch, trainer.current_epoch >= 3), False),
-        (lambda trainer, _: (trainer.current_epoch == 2, trainer.current_epoch / 4), True),
-        (lambda trainer, _: trainer.current_epoch == 0, True),
-        (lambda trainer, _: trainer.current_epoch == 1, True),
-        (lambda trainer, _: trainer.current_epoch + 1 == 2, True),
-        (lambda trainer, _: is_second(trainer), True),
-        (by_variable, True),
-        (lambda trainer, _: trainer.current_epoch >= 1, False),
-        (lambda trainer, _: (trainer.current_epoch + 1) % 5 == 0, False),
-        (lambda trainer, _: trainer.current_epoch + 1 == trainer.max_epochs, False),
-        (lambda trainer, _: trainer.current_epoch == trainer.max_epochs - 1, False),
-        (lambda trainer, _: trainer.current_epoch == STEPS - 1, False),
-        (lambda trainer, module: trainer.current_epoch + 1 == module.epochs, False),
-        (is_last_by_variable, False),
-        (lambda trainer, warm_up: trainer.current_epoch == warm_up.max_epochs, True),
-        (lambda trainer, _: print(trainer.current_epoch), False),
-    ],
-)
-def test_spellings_of_a_wait_for_one_epoch(hook, waits):
-    assert may_await_epoch(pl.callbacks.LambdaCallback(on_validation_end=hook)) == waits
+    assert (references[0] == references[1]) == (weights == "auto")
 
 
 def train(name, batches=None, state=None, **options):

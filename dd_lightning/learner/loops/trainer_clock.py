@@ -1,0 +1,344 @@
+"""Keeps the counters of Lightning's Trainer at the run's step (see docs/clock.md).
+
+The Trainer counts by itself, so one that keeps pace is never touched. One that is behind skips
+steps between two batches, and steps its schedulers through them. One that is ahead makes the same
+step again. No skip passes an epoch's last batch, so Lightning itself ends and begins every epoch.
+Where that leaves it far behind, the batch is *idle*: its hooks run, and the optimizers do not step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from typing import Any, NamedTuple
+
+from dd_lightning.learner.clock.landing import NEAR, landing, with_tens
+from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.loops.trainer_return import RateState
+
+MOST_LISTED = 10_000  # later epochs count as equal in the length of a whole fit
+SHOWN = "shown"  # in a checkpoint: the position that its counters show
+OBSERVED = 10  # steps of manual optimization, from which its habits are known
+
+
+def steps_of_epochs(trainer: Any, epochs: range, batches_per_step: int = 0) -> int:
+    """Return the steps in these epochs, if they have as many batches as the present one."""
+    if not epochs:
+        return 0
+    ramps = (
+        getattr(callback, "get_accumulate_grad_batches", None) for callback in trainer.callbacks
+    )
+    ramp = next(filter(None, ramps), None)
+    batches = trainer.num_training_batches
+    if ramp is None:
+        return len(epochs) * math.ceil(
+            batches / (batches_per_step or trainer.accumulate_grad_batches)
+        )
+    steps = [math.ceil(batches / ramp(epoch)) for epoch in epochs[:MOST_LISTED]]
+    return sum(steps) + (len(epochs) - len(steps)) * steps[-1]
+
+
+class Plan(NamedTuple):
+    """What comes next: so many steps are skipped, and the one after them may be idle."""
+
+    skipped: int
+    is_idle: bool = False
+
+
+class TrainerClock:
+    """The position that a Trainer's counters show, and how they get to the learner's.
+
+    Attributes:
+        step: that position. It counts the batches after which an optimizer has stepped.
+        scheduled_until: the position of the schedulers, if a checkpoint has them further.
+        has_moved: the counters have left the Trainer's own count.
+        is_idle: the present step trains nothing.
+        is_repeated: the last step did not count, and is made again.
+        has_missed_epoch: all batches of the present epoch were idle.
+    """
+
+    def __init__(self, trainer: Any, learner: Learner) -> None:
+        self._trainer = trainer
+        self._loop = trainer.fit_loop.epoch_loop
+        self._learner = learner
+        self._is_automatic = trainer.lightning_module.automatic_optimization
+        shown = learner.saved_notes().get(SHOWN)
+        self.step: int = learner.start_step + learner.own_steps if shown is None else shown
+        is_ahead = shown is None and learner.saved_position() > self.step
+        self.scheduled_until = learner.saved_position() if is_ahead else 0
+        learner.loop_notes = lambda: {SHOWN: self.saved_step}
+        self.has_moved = self.is_idle = self.is_repeated = self.has_missed_epoch = False
+        self.has_stepped_idly = False
+        self._has_trained = self._has_trained_in_epoch = False  # the former since it was placed
+        self._open = 0  # the batches of the present step
+        self._before = (0, 0)  # `global_step` and the learner's own steps, as that step began
+        self._rates: RateState | None = None  # as it began, if the script steps the schedulers
+        self._dropped = 0  # steps that only Lightning has counted, as after an overflow
+        self._logged_until = 0  # the position up to which loggers have had steps
+        self._seen: Counter[Any] = Counter()  # "steps", "batches", "calls", and by scheduler
+        self._owed: dict[Any, float] = {}  # fractions of a call, by the same keys
+        self._later: tuple[Any, int] = (None, 0)  # the steps of later epochs, and for what
+
+    # ------------------------------------------------------------------ where it is
+
+    @property
+    def lag(self) -> int:
+        """By how many steps the counters are behind the run; negative if they are ahead."""
+        return self._learner.read_position() - self.step
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has ended. Beyond the planned length, later epochs must be longer."""
+        return self._learner.read_position() == self._learner.max_steps
+
+    @property
+    def next_step(self) -> int:
+        """The position of the step that is being made, or else of the next that trains."""
+        if self._open or self.is_idle:
+            return self.step
+        plan = self._plan()
+        is_elsewhere = plan.is_idle or self.lag < -NEAR or not self._has_trained
+        return self.step + (self.lag if is_elsewhere else plan.skipped)
+
+    @property
+    def saved_step(self) -> int:
+        """`step` for a checkpoint. Under manual optimization, hooks save before it has moved on."""
+        counter = self._learner.counter
+        has_stepped = self._learner.own_steps > self._before[1] or self.has_stepped_idly
+        return self.step + bool(self._open and (has_stepped or (counter and counter.step_is_open)))
+
+    @property
+    def is_at_epochs_end(self) -> bool:
+        """Whether the next batch is the last of its epoch."""
+        return bool(self._batches + 1 >= self._trainer.num_training_batches)
+
+    @property
+    def misses_an_epoch(self) -> bool:
+        """Whether the run is beyond the present epoch."""
+        return self.lag >= self._steps_in_epoch()
+
+    def length(self) -> int | None:
+        """Return the position at which the Trainer's epochs end, or None if that is unknown."""
+        trainer = self._trainer
+        if trainer.max_epochs < 0 or math.isinf(trainer.num_training_batches):
+            return None
+        later = range(trainer.current_epoch + 1, self.epochs)
+        key = (later, trainer.num_training_batches, self._batches_per_step)
+        if key != self._later[0]:
+            self._later = key, steps_of_epochs(trainer, later, self._batches_per_step)
+        present = self._steps_in_epoch() if trainer.current_epoch < self.epochs else 0
+        return self.step + self._dropped + int(present) + self._later[1]
+
+    @property
+    def epochs(self) -> int:
+        """`max_epochs`, without the one that an averaging callback adds for BatchNorm."""
+        callbacks = self._trainer.callbacks
+        has_extra = any(
+            getattr(callback, "_model_contains_batch_norm", False) for callback in callbacks
+        )
+        return int(self._trainer.max_epochs - (has_extra and self._trainer.max_epochs > 0))
+
+    @property
+    def _batches(self) -> int:
+        return int(self._loop.batch_progress.current.ready)
+
+    @property
+    def _batches_per_step(self) -> int:
+        if self._is_automatic:
+            return int(self._trainer.accumulate_grad_batches)
+        return max(1, round(self._per_step("batches")))
+
+    def _per_step(self, what: Any) -> float:
+        return self._seen[what] / self._seen["steps"] if self._seen["steps"] else 1.0
+
+    def _steps_in_epoch(self, batches: int | None = None) -> float:
+        """Return the steps that are left after so many batches; by default, after the present."""
+        left = self._trainer.num_training_batches - (self._batches if batches is None else batches)
+        return left if math.isinf(left) else max(0, math.ceil(left / self._batches_per_step))
+
+    # ------------------------------------------------------------------ skipping
+
+    def _plan(self) -> Plan:
+        lag = math.inf if self.is_over else self.lag
+        if lag <= 0:
+            return Plan(0)
+        batches = self._batches if self._steps_in_epoch() else 0  # else the next epoch's
+        most = min(self._steps_in_epoch(batches), self._steps_to_limit()) - 1
+        is_far = (
+            math.isinf(lag) or not self._has_trained or lag > max(NEAR, self._steps_in_epoch(0))
+        )
+        if is_far and self._must_show(
+            is_first_batch=not batches and (not self.step or lag <= most)
+        ):
+            return Plan(0, is_idle=True)
+        if math.isinf(lag) and self._has_trained_in_epoch and most > 0:  # it may still have to save
+            return Plan(self._landing(int(most), batches, may_train=False), is_idle=True)
+        if is_far:
+            return Plan(max(0, int(min(lag, most))), is_idle=lag > most)
+        if not batches and lag <= NEAR:  # scripts set things up in an epoch's first batch
+            return Plan(0)
+        skipped = self._landing(int(lag), batches)
+        return Plan(int(most) if lag - most > NEAR else max(0, int(min(skipped, most))))
+
+    def _must_show(self, is_first_batch: bool) -> bool:
+        """Return whether a learner that has not trained yet makes the next step idly.
+
+        Scripts set things up in the first batch, and manual optimization has to show its habits.
+        """
+        if self._has_trained:
+            return False
+        if not self._is_automatic and self._seen["steps"] < OBSERVED:
+            return True
+        return is_first_batch and self._learner.adapter.options.start_epoch != "run"
+
+    def _steps_to_limit(self) -> float:
+        trainer = self._trainer
+        calls = self._per_step("calls")
+        if trainer.max_steps < 0 or not calls:
+            return math.inf
+        return math.ceil((trainer.max_steps - trainer.global_step) / calls)
+
+    def _landing(self, lag: int, batches: int, may_train: bool = True) -> int:
+        trainer = self._trainer
+        step = trainer.global_step
+        calls = max(1, round(self._per_step("calls")))
+        size = self._batches_per_step
+        savers = (
+            getattr(saver, "_every_n_train_steps", 0) for saver in trainer.checkpoint_callbacks
+        )
+        by_steps = [(step, every) for every in savers] + with_tens(step, calls) * may_train
+        logged = (self._loop._batches_that_stepped, trainer.log_every_n_steps)
+        found = [landing(lag, by_steps, calls)]
+        found.append(landing(lag, [logged] * may_train, 1 if self._is_automatic else size))
+        every = trainer.val_check_batch
+        if trainer.enable_validation and isinstance(every, int):
+            is_total = trainer.check_val_every_n_epoch is None
+            count = self._loop.batch_progress.total.ready if is_total else batches
+            found.append(landing(lag, [(count, every)], size))
+        skipped = min(found)
+        return skipped - skipped % 2 * may_train  # so a script that alternates keeps its turns
+
+    def begin_epoch(self) -> None:
+        """The Trainer has reset its count of batches."""
+        self._open = 0
+        self._has_trained_in_epoch = self.has_missed_epoch = self.is_idle = False
+
+    def before_batch(self) -> None:
+        """Move the counters, unless a step is half made, and decide whether it is idle."""
+        self.is_repeated = False
+        if not self._open:
+            skipped, self.is_idle = self._plan()
+            self._skip(skipped)
+            self.has_moved |= self.is_idle
+            self._has_trained |= not self.is_idle
+            self._has_trained_in_epoch |= not self.is_idle
+            is_last_epoch = self._trainer.current_epoch + 1 == self.epochs
+            is_end = self._steps_to_limit() <= 1 or (is_last_epoch and self._steps_in_epoch() <= 1)
+            self.has_missed_epoch = not (self._has_trained_in_epoch or is_end)
+            self.has_stepped_idly = False
+            self._before = self._trainer.global_step, self._learner.own_steps
+            self._rates = None
+        if self.is_idle and self._is_automatic and self._batches:
+            size = self._batches_per_step  # one batch stands for all that the step accumulates
+            left = self._trainer.num_training_batches - self._batches
+            self._count(batches=max(0, min(size - self._batches % size, left) - 1))
+        self._open += 1
+
+    def after_start_hooks(self) -> None:
+        """The batch is about to be trained on, in which a script may step its schedulers."""
+        if self._rates is None and not self._is_automatic:
+            self._rates = RateState(self._trainer)
+
+    def skip_epoch(self) -> bool:
+        """If the run is beyond the next epoch, count its steps and schedule it, and say so."""
+        steps = self._steps_in_epoch(0)
+        if self.lag < steps or self._steps_to_limit() <= steps or not self._is_automatic:
+            return False
+        self._loop.batch_progress.reset_on_run()
+        self._skip(int(steps))
+        self._loop._update_learning_rates("epoch", update_plateau_schedulers=False)
+        return True
+
+    def _skip(self, steps: int) -> None:
+        """Count steps that are not made, and step the schedulers as these would have."""
+        configs = self._trainer.lr_scheduler_configs
+        size = self._batches_per_step
+        for optimizer in self._trainer.optimizers if steps else ():
+            optimizer._opt_called = True  # else a scheduler warns that no step came first
+        for _ in range(steps):
+            is_new = self.step >= self._logged_until
+            self.step += 1
+            if self._is_automatic:
+                self._count(1, size, is_new)
+                if configs and not self.has_scheduled:
+                    self._loop._update_learning_rates("step", update_plateau_schedulers=False)
+                continue
+            self._count(self._due("calls"), size, size * is_new)
+            for config in configs:
+                for _ in range(0 if config.reduce_on_plateau else self._due(config.scheduler)):
+                    config.scheduler.step()
+        if steps and self._learner.counter is not None:
+            self._learner.rates.schedules.accept_rates()
+
+    @property
+    def has_scheduled(self) -> bool:
+        """Whether the schedulers have been at this step, since a checkpoint has them ahead."""
+        return 0 < self.step <= self.scheduled_until
+
+    def _due(self, what: Any) -> int:
+        """Return how often the script would have called this in a step that is skipped."""
+        calls, self._owed[what] = divmod(self._owed.get(what, 0.5) + self._per_step(what), 1)
+        return int(calls)
+
+    def _count(self, steps: int = 0, batches: int = 0, logged: int = 0) -> None:
+        loop = self._loop
+        self.has_moved |= bool(steps or batches)
+        loop._batches_that_stepped += logged
+        made = loop.automatic_optimization.optim_progress.optimizer.step
+        if not self._is_automatic:
+            made = loop.manual_optimization.optim_step_progress
+        for progress, amount in ((made, steps), (loop.batch_progress, batches)):
+            for tracker in (progress.total, progress.current):
+                for name in vars(tracker):
+                    vars(tracker)[name] += amount
+
+    # ------------------------------------------------------------------ repeating
+
+    def after_batch(self) -> None:
+        """If the batch has ended a step, count it, or take it back if the run has not moved on."""
+        calls = self._trainer.global_step - self._before[0]
+        has_stepped = self._learner.own_steps > self._before[1] or self.has_stepped_idly
+        if not self._open or not (has_stepped or calls):
+            return
+        batches = self._open
+        self._open = 0
+        if not has_stepped:
+            self._dropped += 1
+            return
+        progress = self._loop.batch_progress
+        if self._is_automatic or not progress.is_last_batch or not self._seen["steps"]:
+            self._seen.update(steps=1, batches=batches, calls=calls)
+            if self._rates is not None and not progress.is_last_batch:
+                self._seen.update(self._rates.calls_since())
+        is_streams_end = progress.is_last_batch and math.isinf(self._trainer.num_training_batches)
+        self.is_repeated = self.lag <= 0 and not (self.is_idle or is_streams_end)
+        if not self.is_repeated:
+            self.step += 1
+            return
+        self._count(-calls, -batches, -1 if self._is_automatic else -batches)
+        progress.is_last_batch = False
+        if self._rates is not None:
+            self._rates.restore()
+
+    # ------------------------------------------------------------------ going back
+
+    def begin_again(self, global_step: int) -> None:
+        """Put the counters of steps and batches at position 0. Loggers' steps stay."""
+        batches = self._loop.batch_progress
+        self._count(global_step - self._trainer.global_step)
+        batches.total.reset()
+        batches.reset_on_run()
+        self._logged_until = max(self._logged_until, self.step)
+        self.step = self._dropped = self.scheduled_until = 0
+        self._has_trained = False
+        self.has_moved = True

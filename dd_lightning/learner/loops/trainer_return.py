@@ -1,0 +1,143 @@
+"""Remembers how a Trainer's fit began, so that a rollback can take it back there.
+
+From there it passes through its epochs to the run's step, as a late learner does.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+from torch import Tensor
+
+from dd_lightning.learner.clock.schedulers import Schedule
+from dd_lightning.learner.loops.trainer_idle import is_kind, is_ours
+from dd_lightning.learner.optimizers import copy_of, set_option
+
+PLAIN = (bool, int, float, str, type(None))
+KEEP_THEIR_STATE = ("Checkpoint", "ProgressBar", "Timer")  # it is about files, or about the time
+OF_LIGHTNING = ("training", "_trainer", "_current_fx_name")  # attributes of a module
+
+
+class RateState:
+    """The Trainer's schedulers and the options of its parameter groups, at one moment.
+
+    A scheduler that watches a metric could not find its way back, so its optimizer is left out.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        configs = trainer.lr_scheduler_configs
+        watched = [config.scheduler.optimizer for config in configs if config.reduce_on_plateau]
+        schedules = (Schedule(config.scheduler) for config in configs)
+        self._schedules = [
+            (schedule, schedule.attributes())
+            for schedule in schedules
+            if schedule.given.optimizer not in watched
+        ]
+        self._groups = [
+            (optimizer, [_options(group) for group in optimizer.param_groups])
+            for optimizer in trainer.optimizers
+            if optimizer not in watched
+        ]
+
+    def calls_since(self) -> dict[Any, float]:
+        """Return how far each scheduler has been stepped since."""
+        return {own.given: Schedule(own.given).at - own.at for own, _ in self._schedules}
+
+    def restore(self) -> None:
+        """Go back to that moment. Groups that were added since then stay."""
+        for schedule, attributes in self._schedules:
+            schedule.restore(schedule.at, attributes)
+        for optimizer, groups in self._groups:
+            for group, options in zip(optimizer.param_groups, groups, strict=False):
+                for name, value in options.items():
+                    set_option(group, name, value)
+
+
+class Beginning:
+    """The state of a fit before its first epoch, as far as that is small.
+
+    Make it before a checkpoint is loaded into the callbacks.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        callbacks = _of_script(trainer)
+        self._states = [(callback, _copied(callback.state_dict())) for callback in callbacks]
+        self._values: list[tuple[Any, dict[str, Any]]] = []
+        self._trained: list[tuple[weakref.ref[Tensor], bool]] = []
+        self._rates: RateState | None = None
+        self._configs: list[Any] = []
+        self._sizes: dict[Any, int] = {}  # the number of groups, by optimizer
+
+    def note_optimizers(self, trainer: Any) -> None:
+        """Remember the optimizers and schedulers, which have made no step."""
+        self._rates = RateState(trainer)
+        self._configs = list(trainer.lr_scheduler_configs)
+        self._sizes = {optimizer: len(optimizer.param_groups) for optimizer in trainer.optimizers}
+
+    def note_attributes(self, trainer: Any) -> None:
+        """Remember the numbers and flags of module and callbacks, and which layers are frozen."""
+        module = trainer.lightning_module
+        for owner in (module, *_of_script(trainer)):
+            values = {
+                name: value for name, value in vars(owner).items() if isinstance(value, PLAIN)
+            }
+            kept = values.keys() - OF_LIGHTNING
+            self._values.append((owner, {name: values[name] for name in kept}))
+        self._trained = [
+            (weakref.ref(weight), weight.requires_grad) for weight in module.parameters()
+        ]
+
+    def release_replaced(self, trainer: Any) -> None:
+        """Let go of the optimizers if the script has replaced one, so that its memory is free."""
+        if not all(optimizer in trainer.optimizers for optimizer in self._sizes):
+            self._rates = None
+            self._configs = []
+            self._sizes = {}
+
+    def restore(self, trainer: Any) -> None:
+        """Take module, callbacks and optimizers back. The weights are not touched."""
+        for owner, values in self._values:
+            vars(owner).update(values)
+        for callback, state in self._states:
+            if state:
+                callback.load_state_dict(_copied(state))
+        for reference, is_trained in self._trained:
+            if (parameter := reference()) is not None and parameter.requires_grad != is_trained:
+                parameter.requires_grad_(is_trained)
+                parameter.grad = None
+        self.release_replaced(trainer)
+        if self._rates is None:
+            trainer.strategy.setup_optimizers(trainer)
+            self.note_optimizers(trainer)
+            return
+        trainer.optimizers = list(self._sizes)
+        trainer.lr_scheduler_configs[:] = self._configs
+        for optimizer, size in self._sizes.items():
+            for group in optimizer.param_groups[size:]:
+                for parameter in group["params"]:
+                    optimizer.state.pop(parameter, None)
+            del optimizer.param_groups[size:]
+        self._rates.restore()
+
+
+def _of_script(trainer: Any) -> list[Any]:
+    return [
+        callback
+        for callback in trainer.callbacks
+        if not (is_ours(callback) or is_kind(callback, KEEP_THEIR_STATE))
+    ]
+
+
+def _options(group: dict[str, Any]) -> dict[str, Any]:
+    names = ("lr", "initial_lr", "momentum", "betas", "weight_decay")
+    return {name: copy_of(group[name]) for name in names if name in group}
+
+
+def _copied(state: Any) -> Any:
+    """Copy containers and single numbers. Larger tensors are shared, so this costs no memory."""
+    if isinstance(state, dict):
+        return {key: _copied(value) for key, value in state.items()}
+    if isinstance(state, list):
+        return [_copied(value) for value in state]
+    return state.clone() if isinstance(state, Tensor) and not state.dim() else state

@@ -1,0 +1,211 @@
+"""A script sees the run as one training, whatever happens to its learner."""
+
+from __future__ import annotations
+
+import functools
+
+import pytest
+import torch
+
+from dd_lightning.errors import SettingError
+from dd_lightning.learner.data.sharding import DataSlot
+from tests.support import habits
+from tests.support.habits import BATCHES, EPOCHS, HABITS, STEPS
+from tests.support.loops import Net
+from tests.support.virtual_scripts import Events, VirtualRun
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.virtual,
+    pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended"),
+    pytest.mark.filterwarnings("ignore:You have overridden `optimizer_step`|.*the `GradientAcc"),
+    pytest.mark.filterwarnings("ignore:When using `Trainer\\(accumulate_grad_batches"),
+]
+LAG = 20  # steps by which a Trainer may be off its learner's position, as docs/clock.md says
+EVENTS = {
+    "slow": Events(slowness=3.0),
+    "fast": Events(slowness=0.6),
+    "late": Events(late_by=40),
+    "restarted": Events(restart_at=40),
+    "rolled back": Events(slowness=1.5, rollback=(55, 15)),
+}
+QUICK = {
+    ("BackboneFinetuning", "rolled back"),
+    ("StochasticWeightAveraging", "late"),
+    ("GAN by epochs", "slow"),
+    ("rate by global_step", "restarted"),
+    ("one cycle", "fast"),
+}
+
+
+@pytest.fixture
+def play(tmp_path, monkeypatch):
+    return lambda script, events: VirtualRun(script, events, tmp_path, monkeypatch)
+
+
+@functools.cache
+def plain_run(script):
+    return script().run()
+
+
+def last_training(run, learner):
+    return [machine.training for machine in run.machines if machine.index == learner][-1]
+
+
+def check(run, plain):
+    assert run.tape[-1]["status"] == "finished"
+    assert not [text for text in run.warnings if "learner 0:" in text or "learner 1:" in text]
+    for learner in (0, 1):
+        assert len(run.rates(learner)) >= 10
+        for step, position, noted in run.rates(learner):
+            assert noted == plain.rates[step][2], (learner, step)
+            assert abs(position - step) <= LAG
+        trainer = last_training(run, learner).trainer
+        assert trainer.global_step == plain.trainer.global_step
+        assert trainer.current_epoch == plain.trainer.current_epoch
+
+
+@pytest.mark.parametrize(
+    ("habit", "event"),
+    [
+        pytest.param(habit, event, marks=() if (habit, event) in QUICK else pytest.mark.slow)
+        for habit in HABITS
+        for event in EVENTS
+    ],
+)
+def test_each_step_has_plain_lightnings_rates_phases_and_frozen_layers(play, habit, event):
+    run, plain = play(HABITS[habit], EVENTS[event]), plain_run(HABITS[habit])
+    check(run, plain)
+    assert last_training(run, 1).events == plain.events
+    if event == "rolled back":
+        assert len(run.rates(0)) >= len(plain.rates) + 30
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rollback", [None, (60, 15)], ids=["resumed", "and rolled back"])
+@pytest.mark.parametrize(
+    "habit", ["one cycle", "BackboneFinetuning", "GAN by epochs", "fades a loss in", "accumulates"]
+)
+def test_a_learner_goes_on_from_a_checkpoint_that_the_run_has_left_behind(play, habit, rollback):
+    script = functools.partial(HABITS[habit], resumes=True)
+    run = play(script, Events(slowness=1.5, restart_at=21, rollback=rollback))
+    check(run, plain_run(HABITS[habit]))
+
+
+@pytest.mark.parametrize("slowness", [2.0, 3.0])
+def test_a_slow_learner_misses_no_interval_and_no_multiple_of_ten(play, slowness):
+    run, plain = play(habits.Intervals, Events(slowness)), plain_run(habits.Intervals)
+    assert len(run.rates(1)) < 0.6 * STEPS
+    assert last_training(run, 1).events == plain.events
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("slowness", [8.0, 20.0])
+def test_a_very_slow_learner_still_has_the_plain_rates_and_ends_with_the_run(play, slowness):
+    script = HABITS["halves each epoch"]
+    run, plain = play(script, Events(slowness)), plain_run(script)
+    assert all(noted == plain.rates[step][2] for step, _, noted in run.rates(1))
+    assert last_training(run, 1).trainer.global_step == STEPS
+    assert run.time.now < (STEPS + 3 * slowness) * 0.1 + 2
+
+
+def test_a_late_learner_has_the_first_ones_reference_and_averages_of_trained_weights(play):
+    run = play(habits.Copies, Events(late_by=40))
+    late, built = last_training(run, 1), habits.Copies()
+    assert late.reference[0].weight.equal(built.head.weight)
+    trained = (late.head.weight - built.head.weight).norm()
+    for average in (late.average[0].weight, late.shadow["head.weight"]):
+        assert (average - built.head.weight).norm() > trained / 3
+
+
+def test_start_epoch_run_goes_straight_to_the_runs_epoch(play):
+    class Straight(HABITS["cosine by epoch"]):
+        def run(self):
+            self.machine.options["start_epoch"] = "run"
+            return super().run()
+
+        def on_train_epoch_start(self):
+            self.events.append(self.current_epoch)
+
+    run = play(Straight, Events(late_by=40))
+    check(run, plain_run(HABITS["cosine by epoch"]))
+    assert last_training(run, 1).events == [3, 4, 5]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["slow", "late", "rolled back"])
+def test_pruning_follows_a_slow_learner_and_is_otherwise_refused(play, event):
+    if event == "slow":
+        check(play(habits.Pruning, EVENTS[event]), plain_run(habits.Pruning))
+        return
+    with pytest.raises(SettingError, match="ModelPruning cannot follow the run"):
+        play(habits.Pruning, EVENTS[event])
+
+
+def test_epochs_of_different_lengths_are_refused(play):
+    class OwnData(habits.Habit):
+        def run(self):
+            self.machine.options["data"] = "none"
+            return super().run()
+
+        def train_dataloader(self):
+            return torch.utils.data.DataLoader(torch.randn(BATCHES + 3 * self.machine.index, 3), 1)
+
+    with pytest.raises(SettingError, match="give each `max_steps=90`"):
+        play(OwnData, Events())
+
+
+class HuggingFace:
+    """One process of a script with Hugging Face's Trainer, which notes its steps and epochs."""
+
+    def __init__(self, machine=None):
+        self.machine, self.rates, self.events = machine, [], []
+
+    @property
+    def made(self):
+        return len(self.rates)
+
+    def run(self):
+        import transformers
+
+        from dd_lightning.learner.loops.huggingface import DecoupledDiLoCoCallback
+
+        class Notes(transformers.TrainerCallback):
+            def on_epoch_begin(_, arguments, state, control, **parts):
+                self.events.append(round(state.epoch or 0))
+
+            def on_pre_optimizer_step(_, arguments, state, control, **parts):
+                self.rates.append((state.global_step, state.epoch or 0))
+
+            def on_step_end(_, *arguments, **parts):
+                if self.machine is not None:
+                    self.machine.after_step(lambda path: path.touch())
+
+        callbacks, learners = [Notes()], 1
+        if self.machine is not None:
+            callbacks, learners = [DecoupledDiLoCoCallback(**self.machine.options), Notes()], 2
+        quiet = {"report_to": [], "save_strategy": "no", "disable_tqdm": True, "use_cpu": True}
+        arguments = transformers.TrainingArguments(
+            "out", num_train_epochs=EPOCHS, per_device_train_batch_size=1, **quiet
+        )
+        rows = [{"x": torch.full([3], row / 10)} for row in range(BATCHES * learners)]
+        trainer = transformers.Trainer(Net(), arguments, train_dataset=rows, callbacks=callbacks)
+        self.last_step = trainer.train().global_step
+        return self
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", EVENTS)
+def test_hugging_faces_trainer_has_the_runs_steps_and_epochs(play, event, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("dd_lightning.learner.loops.huggingface.at_end_of_script", lambda _: None)
+    slot = DataSlot(0, 2, 0, 2)  # virtual time has no socket over which to ask for it
+    monkeypatch.setattr("dd_lightning.learner.loops.huggingface.ask_slot", lambda _: slot)
+    run, plain = play(HuggingFace, EVENTS[event]), HuggingFace().run()
+    last = last_training(run, 1)
+    assert last.last_step == last_training(run, 0).last_step == STEPS
+    assert all(epoch == pytest.approx(plain.rates[step][1]) for step, epoch in run.rates(1))
+    if event == "rolled back":
+        assert len(run.rates(0)) >= STEPS + 30
+    elif event != "fast":
+        assert last.events == plain.events and len(last.rates) < 0.6 * STEPS
