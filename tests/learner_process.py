@@ -22,7 +22,7 @@ class Tell(pl.Callback):
 
     def on_train_batch_end(self, trainer, *_):
         time.sleep(self.step_s)
-        if trainer.global_step == 1:
+        if trainer.strategy.own_steps == 1:
             print("training", flush=True)
 
 

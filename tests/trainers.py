@@ -62,6 +62,14 @@ def assert_equal(a, b):
         assert torch.equal(a[name], b[name]), name
 
 
+def own_step(trainer):
+    """The steps that a learner has made itself; -1 in a batch that trains nothing."""
+    strategy = trainer.strategy
+    if getattr(strategy, "is_idle", False):
+        return -1
+    return getattr(strategy, "own_steps", trainer.global_step)
+
+
 def fit_plain(module, data, steps, strategy, callbacks=()):
     """One fit of so many steps."""
     trainer = pl.Trainer(**QUIET, strategy=strategy, max_steps=steps, callbacks=list(callbacks))

@@ -193,13 +193,13 @@ class Watch(pl.Callback):
         self.continued, self.optimizers = None, []
 
     def on_train_batch_start(self, trainer, module, batch, batch_idx):
-        if not self.digests:
+        if not (self.digests or getattr(trainer.strategy, "is_idle", False)):
             self.continued = continuing(trainer) if trainer.optimizers[0].state else None
             self.digests.append(digest(trainer))
             self.steps = trainer.global_step
 
     def on_train_batch_end(self, trainer, module, *_):
-        if trainer.global_step > self.steps:
+        if trainer.global_step > self.steps and not getattr(trainer.strategy, "is_idle", False):
             self.steps = trainer.global_step
             self.digests.append(digest(trainer))
             self.boundaries.append(trainer.strategy.boundary_s)

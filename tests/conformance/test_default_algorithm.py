@@ -66,7 +66,7 @@ def test_a_feature_with_default_settings(feature, inner, request, tmp_path):
     assert len(steps) == len(run.events("ledger")) == feature.learners
     seen, follows_the_run = run.ends[0].seen, feature.name == "max_steps"
     if follows_the_run:
-        assert seen["global_step"] == steps["0"] and sum(steps.values()) >= feature.steps
+        assert seen["global_step"] == feature.steps and sum(steps.values()) >= feature.steps
     else:
         assert {name: seen[name] for name in feature.expected} == feature.expected
         assert set(steps.values()) == {feature.steps}

@@ -18,7 +18,7 @@ from dd_lightning.experiment.training.checkpoints import Checkpoints
 from dd_lightning.experiment.training.data_slots import KeepSlot, wanted_slot
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
-from tests.trainers import QUIET, WAIT_S, Regression, loader, run_threads
+from tests.trainers import own_step, QUIET, WAIT_S, Regression, loader, run_threads
 
 pytestmark = [
     pytest.mark.integration,
@@ -42,7 +42,7 @@ class At(pl.Callback):
         self.step, self.action = step, action
 
     def on_train_batch_end(self, trainer, *_):
-        if trainer.global_step == self.step:
+        if own_step(trainer) == self.step:
             self.action()
 
 
@@ -53,7 +53,7 @@ class EndAfter(pl.Callback):
         self.steps = steps
 
     def on_train_batch_end(self, trainer, *_):
-        if trainer.global_step == self.steps:
+        if own_step(trainer) == self.steps:
             trainer.should_stop = True
 
 

@@ -10,7 +10,16 @@ import torch
 
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
-from tests.trainers import QUIET, WAIT_S, Regression, assert_equal, loader, run_threads, values
+from tests.trainers import (
+    own_step,
+    QUIET,
+    WAIT_S,
+    Regression,
+    assert_equal,
+    loader,
+    run_threads,
+    values,
+)
 
 pytestmark = [
     pytest.mark.integration,
@@ -33,6 +42,8 @@ class Adam(Regression):
         self.amsgrad, self.before, self.rates = amsgrad, [], []
 
     def on_train_batch_start(self, *_):
+        if own_step(self.trainer) < 0:
+            return
         optimizer = self.trainer.optimizers[0]
         names = {p: n for n, p in self.named_parameters()}
         self.before.append(
@@ -57,7 +68,7 @@ class At(pl.Callback):
         self.step, self.action = step, action
 
     def on_train_batch_end(self, trainer, *_):
-        if trainer.global_step == self.step:
+        if own_step(trainer) == self.step:
             self.action()
 
 
@@ -80,7 +91,7 @@ class FirstBatch(pl.Callback):
         self.action = action
 
     def on_train_batch_start(self, trainer, module, batch, batch_idx):
-        if trainer.global_step == 1:
+        if own_step(trainer) == 1:
             self.action()
 
 

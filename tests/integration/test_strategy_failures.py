@@ -19,7 +19,7 @@ from dd_lightning.experiment.training.faults.poisoning import poison
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
 from tests.syncer_process import until
-from tests.trainers import QUIET, WAIT_S, Regression, loader, run_threads
+from tests.trainers import own_step, QUIET, WAIT_S, Regression, loader, run_threads
 
 pytestmark = [
     pytest.mark.integration,
@@ -47,7 +47,7 @@ class At(pl.Callback):
         self.step, self.action = step, action
 
     def on_train_batch_end(self, trainer, *_):
-        if trainer.global_step == self.step:
+        if own_step(trainer) == self.step:
             self.action()
 
 
@@ -336,9 +336,9 @@ def test_a_newcomer_that_went_on_from_its_checkpoint_ends_with_the_others_too(
             )
             again = trainer(40, "1", [At(7, done.set), watch])
             again.fit(Regression(), loader(), ckpt_path=tmp_path / "last.ckpt")
-            assert begun_at > 0 and again.global_step > 6 and ended_at == [40]
+            assert begun_at > 0 and again.global_step == 40 and ended_at == [40]
             if clock == "own":
-                assert again.global_step == 40 - begun_at
+                assert again.strategy.own_steps == 40 - begun_at
             else:  # its first six steps have moved the run only if it was the faster of the two
                 assert running.events("join")[-1]["start_step"] >= begun_at
         finally:
@@ -369,7 +369,7 @@ def test_whoever_stops_early_ends_nobody_else(syncer, early):
 
     class Stop(pl.Callback):
         def on_train_batch_end(self, trainer, *_):
-            trainer.should_stop = early and trainer.global_step >= 10
+            trainer.should_stop = early and own_step(trainer) >= 10
 
     class Slow(pl.Callback):
         def on_train_batch_end(self, *_):

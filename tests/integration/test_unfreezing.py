@@ -57,7 +57,8 @@ class Unfreeze(pl.callbacks.BaseFinetuning):
 
 class Finetuned(Regression):
     def on_train_batch_end(self, *_):
-        self.seen.append(self.net[0].weight.detach().clone())
+        if not getattr(self.trainer.strategy, "is_idle", False):
+            self.seen.append(self.net[0].weight.detach().clone())
 
     def configure_optimizers(self):
         return torch.optim.SGD([p for p in self.parameters() if p.requires_grad], lr=self.lr)
@@ -222,13 +223,12 @@ def test_a_resumed_syncer_and_learners_that_start_anew_have_the_trained_backbone
     options = {"resume": True, "limit_train_batches": EPOCH}
     again = Run(
         tmp_path, config(), 100, second,
-        callbacks=lambda run, index: [UnfreezeByEpoch(3)], **options,
+        callbacks=lambda run, index: [UnfreezeByEpoch(90 // EPOCH)], **options,
     )  # fmt: skip
     assert again.execute() == "finished"
     for module in second:
-        frozen, trained = module.seen[: 3 * EPOCH], module.seen[3 * EPOCH :]
-        assert all(torch.equal(one, before["net.0.weight"]) for one in frozen)
-        assert trained
+        frozen = module.seen[: 90 // EPOCH * EPOCH - 100]
+        assert frozen and all(torch.equal(one, before["net.0.weight"]) for one in frozen)
     after = read_checkpoint(newest_whole(tmp_path / "syncer")).values
     assert not torch.equal(after["net.0.weight"], before["net.0.weight"])
 

@@ -23,7 +23,8 @@ class Constant(pl.LightningModule):
 
     def training_step(self, batch, _):
         step = getattr(self.trainer.strategy, "schedule_step", self.global_step)
-        STEPS.append((step, self.trainer.optimizers[0].param_groups[0]["lr"], batch))
+        if not getattr(self.trainer.strategy, "is_idle", False):
+            STEPS.append((step, self.trainer.optimizers[0].param_groups[0]["lr"], batch))
         return (self.first + self.second - batch).square().mean()
 
     def validation_step(self, batch, _):

@@ -76,7 +76,7 @@ class Record:
     Attributes:
         losses: on all words, before the first step and after the last one.
         merges: this rank's weights just before and just after each merge of the exact fit.
-        first_step: the Trainer's `global_step` when the fit began.
+        first_step: the steps that the learner had made when the fit began.
         has_compiled_codecs: whether the process has loaded their compiler.
     """
 
@@ -146,6 +146,10 @@ class Batches(IterableDataset[Tensor]):
             yield self._words[torch.randint(len(self._words), (self._size,), generator=generator)]
 
 
+def _own_steps(trainer: pl.Trainer) -> int:
+    return int(getattr(trainer.strategy, "own_steps", trainer.global_step))
+
+
 def _preempt() -> None:
     """Signal this process and its loader's workers, as a scheduler or a shutdown does."""
     os.environ[RETURNS] = "true"
@@ -190,7 +194,7 @@ class Measure(pl.Callback):
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, *_: Any, **__: Any) -> None:
         if not self._ends:
-            self._record.first_step = trainer.global_step
+            self._record.first_step = _own_steps(trainer)
             self._score(pl_module)
             if pl_module.device.type == "cuda":
                 torch.cuda.reset_peak_memory_stats()
@@ -289,13 +293,13 @@ class Worker:
             if has_returned:
                 Path(RETURNED).touch()
             elif self.case.is_preempted and self.learner == 1:
-                if trainer.global_step == KILLED_AT:
+                if _own_steps(trainer) == KILLED_AT:
                     _preempt()
-            elif trainer.global_step == SAVED_AT and self.learner == 1 and self.case.resumes:
+            elif _own_steps(trainer) == SAVED_AT and self.learner == 1 and self.case.resumes:
                 trainer.save_checkpoint(CHECKPOINT)
-            elif trainer.global_step >= KILLED_AT and self.learner == 1:
+            elif _own_steps(trainer) >= KILLED_AT and self.learner == 1:
                 os.kill(os.getpid(), signal.SIGKILL)
-            elif trainer.global_step >= KILLED_AT + 8:  # so short a run would be over in a moment
+            elif _own_steps(trainer) >= KILLED_AT + 8:  # so short a run would be over in a moment
                 deadline = time.monotonic() + 5
                 while not Path(RETURNED).exists() and time.monotonic() < deadline:
                     time.sleep(0.05)

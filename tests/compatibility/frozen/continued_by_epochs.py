@@ -32,8 +32,10 @@ def main():
 
 
 def check(first, second, log):
-    plain = [(step, toy.PEAK * (1 - step / toy.STEPS)) for step in range(60, 84)]
-    np.testing.assert_allclose([first, second], [plain, plain])
+    for rows in (first, second):
+        steps, rates = np.array(rows).T
+        assert (steps[0], steps[-1]) == (60, 83), steps
+        np.testing.assert_allclose(rates, toy.PEAK * (1 - steps / toy.STEPS))
 
 
 if __name__ == "__main__":

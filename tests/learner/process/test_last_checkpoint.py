@@ -55,7 +55,8 @@ def test_a_script_that_saves_by_epochs_never_trains_without_its_epochs_hook(
     seen = []
 
     def note(trainer, module, *_):
-        seen.append((trainer.current_epoch + 1, getattr(module, "weight", None)))
+        if not trainer.strategy.is_idle:
+            seen.append((trainer.current_epoch + 1, getattr(module, "weight", None)))
 
     def fit(*callbacks):
         trainer = pl.Trainer(
