@@ -356,6 +356,7 @@ class LearnerHooks(Strategy):
             learner.restored, learner.was_interrupted = self._interrupted[0], True
         if max_steps is None and trainer.max_epochs != -1:
             learner.bound = BY_STEPS  # their number is known once the loader is made
+            learner.data.ends_by_epochs = True
         learner.join()
         if learner.bound and max_steps is None and not learner.shares_clock:
             learner.count_own_steps()

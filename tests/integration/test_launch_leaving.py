@@ -18,7 +18,7 @@ from dd_lightning.experiment.training.checkpoints import Checkpoints
 from dd_lightning.experiment.training.data_slots import KeepSlot, wanted_slot
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
-from tests.trainers import own_step, QUIET, WAIT_S, Regression, loader, run_threads
+from tests.trainers import QUIET, WAIT_S, Regression, loader, own_step, run_threads
 
 pytestmark = [
     pytest.mark.integration,

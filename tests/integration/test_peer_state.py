@@ -11,12 +11,12 @@ import torch
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
 from tests.trainers import (
-    own_step,
     QUIET,
     WAIT_S,
     Regression,
     assert_equal,
     loader,
+    own_step,
     run_threads,
     values,
 )

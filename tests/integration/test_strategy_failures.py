@@ -19,7 +19,7 @@ from dd_lightning.experiment.training.faults.poisoning import poison
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
 from tests.syncer_process import until
-from tests.trainers import own_step, QUIET, WAIT_S, Regression, loader, run_threads
+from tests.trainers import QUIET, WAIT_S, Regression, loader, own_step, run_threads
 
 pytestmark = [
     pytest.mark.integration,

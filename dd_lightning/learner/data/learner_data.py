@@ -60,6 +60,7 @@ class LearnerData:
     Attributes:
         prepared: the readings of the loaders that a script's own loop has prepared.
         is_by_epochs: the end or a schedule of the training counts epochs.
+        ends_by_epochs: a Trainer has no other length. Equal learners then read one part each.
         has_drawn_before: an earlier process of this learner has read batches.
     """
 
@@ -70,6 +71,7 @@ class LearnerData:
         self.position = DataPosition(adapter.draws_batches)
         self.prepared: list[Reading] = []
         self.is_by_epochs = False
+        self.ends_by_epochs = False
         self.has_drawn_before = False
         self._earlier = Earlier(True, False, {}, {})
         self._draws: dict[str, Draw] = {}  # by the deck's name
@@ -191,7 +193,8 @@ class LearnerData:
             order.shift_seed(SEEDS_APART**2 * len(twins))
         # A loop that ends by its epochs reads one part in each, however slow it is.
         keeps_part = reading.learners > 1 and session.bound != BY_STEPS
-        by_parts = keeps_part or self._adapter.options.data == "shard"
+        by_parts = keeps_part or (reading.learners > 1 and self.ends_by_epochs)
+        by_parts |= self._adapter.options.data == "shard"
 
         def look() -> Deck:
             if twins:

@@ -66,7 +66,7 @@ class TrainerClock:
         self.step: int = learner.start_step + learner.own_steps if shown is None else shown
         is_ahead = shown is None and learner.saved_position() > self.step
         self.scheduled_until = learner.saved_position() if is_ahead else 0
-        learner.loop_notes = lambda: {SHOWN: self.saved_step}
+        learner.loop_notes = self._notes
         self.has_moved = self.is_idle = self.is_repeated = self.has_missed_epoch = False
         self.has_stepped_idly = False
         self._has_trained = self._has_trained_in_epoch = False  # the former since it was placed
@@ -100,12 +100,12 @@ class TrainerClock:
         is_elsewhere = plan.is_idle or self.lag < -NEAR or not self._has_trained
         return self.step + (self.lag if is_elsewhere else plan.skipped)
 
-    @property
-    def saved_step(self) -> int:
-        """`step` for a checkpoint. Under manual optimization, hooks save before it has moved on."""
+    def _notes(self) -> dict[str, int]:
+        """Return `step` for a checkpoint. Under manual optimization, hooks save before it moves."""
         counter = self._learner.counter
         has_stepped = self._learner.own_steps > self._before[1] or self.has_stepped_idly
-        return self.step + bool(self._open and (has_stepped or (counter and counter.step_is_open)))
+        has_stepped |= counter is not None and counter.step_is_open
+        return {SHOWN: self.step + bool(self._open and has_stepped)}
 
     @property
     def is_at_epochs_end(self) -> bool:

@@ -123,7 +123,7 @@ def _state_of(module: nn.Module) -> list[Tensor]:
     ]
 
 
-def _lists_of(module: nn.Module) -> Iterator[list[Tensor]]:
+def _lists_of(module: nn.Module) -> Iterator[Sequence[Tensor]]:
     """Yield the lists of a module's tensors of which scripts keep averages."""
     parameters = [parameter for parameter in module.parameters() if not is_lazy(parameter)]
     yield _state_of(module)

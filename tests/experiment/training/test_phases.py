@@ -33,6 +33,8 @@ ANNEALING = (BOOKS, "task.module.optimizer.schedule=linear", "task.data.batch_si
 
 class Spy(pl.Callback):
     def on_train_batch_start(self, trainer, module, batch, _):
+        if getattr(trainer.strategy, "is_idle", False):
+            return
         step = getattr(trainer.strategy, "schedule_step", trainer.global_step)
         SEEN.append((step, trainer.optimizers[0].param_groups[0]["lr"], batch["input_ids"]))
 
