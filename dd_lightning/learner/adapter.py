@@ -69,11 +69,11 @@ class Adapter:
             which the learner raises an error; None for no limit.
         sees_every_batch: if False, a step without a call of `saw` counts as one token.
         companions: objects that may be or hold copies of the model, such as an EMA.
-        keeps_rates: whether the framework's own counters and schedulers follow the run.
         restores_data: whether the framework goes on in the data from its own checkpoint.
         draws_batches: whether the framework iterates over the loaders, and not the script.
         fetches_ahead: whether it takes one batch ahead from a loader without a length.
         has_result: whether it calls `hand_in_result` as its training returns the model.
+        keeps_rates: whether the framework's own counters and schedulers follow the run.
     """
 
     options: Options
@@ -89,11 +89,11 @@ class Adapter:
     most_skipped: int | None = None
     sees_every_batch: bool = False
     companions: Sequence[Any] = ()
-    keeps_rates: bool = False
     restores_data: bool = False
     draws_batches: bool = False
     fetches_ahead: bool = False
     has_result: bool = False
+    keeps_rates: bool = False
 
     @classmethod
     def of(cls, model: nn.Module, options: Options, name: str = "PyTorch") -> Self:
