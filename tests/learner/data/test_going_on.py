@@ -383,6 +383,37 @@ def test_a_loop_that_counts_its_own_steps_keeps_its_rates(new_run):
     live(last)
 
 
+def test_a_scheduler_by_epochs_follows_the_loaders_length_after_a_short_first_epoch(new_run):
+    def live(killed_at):
+        FINISHED.clear()
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), RATE)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        skipped = [0]
+        options = {"syncer": ADDRESS, "learner": "tokyo", "skip_to": skipped.append}
+        learner = Learner(model, optimizer, scheduler=scheduler, max_steps=99, **options)
+        rates = {}
+        with pytest.raises(Killed), learner:
+            loader = learner.prepare(LOADERS["shuffled"]())
+            while True:
+                for _ in itertools.islice(loader, BATCHES - skipped[-1] % BATCHES):
+                    step = learner.steps
+                    model(torch.ones(1)).backward()
+                    optimizer.step()
+                    rates[step] = optimizer.param_groups[0]["lr"]
+                    learner.step(SIZE)
+                    if learner.steps == killed_at:
+                        be_killed(learner)
+                scheduler.step()
+                skipped.append(0)
+        return list(rates.items())
+
+    new_run()
+    live(27)
+    for step, rate in live(60)[1:]:
+        assert rate == pytest.approx(RATE * 0.5 ** (step // BATCHES))
+
+
 def test_another_batch_size_goes_on_at_the_same_sample(new_run):
     new_run()
     disk = {}
