@@ -186,7 +186,7 @@ class HuggingFace:
             callbacks, learners = [DecoupledDiLoCoCallback(**self.machine.options), Notes()], 2
         quiet = {"report_to": [], "save_strategy": "no", "disable_tqdm": True, "use_cpu": True}
         arguments = transformers.TrainingArguments(
-            "out", num_train_epochs=EPOCHS, per_device_train_batch_size=1, **quiet
+            f"out-{id(self)}", num_train_epochs=EPOCHS, per_device_train_batch_size=1, **quiet
         )
         rows = [{"x": torch.full([3], row / 10)} for row in range(BATCHES * learners)]
         trainer = transformers.Trainer(Net(), arguments, train_dataset=rows, callbacks=callbacks)
