@@ -65,10 +65,10 @@ class Model(Regression):
 class OwnDDP(DDPStrategy):
     """A user's own."""
 
-    own_steps = 0
+    counted_steps = 0
 
     def optimizer_step(self, *args, **kwargs):
-        self.own_steps += 1
+        self.counted_steps += 1
         return super().optimizer_step(*args, **kwargs)
 
 
@@ -165,7 +165,7 @@ class DieAt(pl.Callback):
         self.step, self.path = step, Path(path)
 
     def on_train_batch_end(self, trainer, *_):
-        if trainer.global_step == self.step:
+        if getattr(trainer.strategy, "own_steps", trainer.global_step) == self.step:
             trainer.save_checkpoint(self.path)
             said = self.path.with_name(f"{self.path.stem}-{trainer.global_rank}-died.json")
             said.write_text(json.dumps(continuing(trainer)))
@@ -216,7 +216,7 @@ class Watch(pl.Callback):
             "continued": self.continued,
             "optimizers": self.optimizers,
             "static_graph": getattr(trainer.model, "static_graph", None),
-            "own_steps": getattr(trainer.strategy, "own_steps", None),
+            "counted_steps": getattr(trainer.strategy, "counted_steps", None),
         }
         path = Path(self.job["folder"]) / f"{self.job['learner']}-{trainer.global_rank}.json"
         path.write_text(json.dumps(said))

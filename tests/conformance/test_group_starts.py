@@ -33,7 +33,7 @@ def test_a_users_own_ddp_keeps_its_options_and_what_it_overrides(tmp_path):
     assert_ranks_agree(tmp_path / "run", "OwnDDP")
     for rank in range(2):
         found = said(tmp_path / "run", 0, rank)
-        assert (found["static_graph"], found["own_steps"]) == (True, JOB["steps"])
+        assert (found["static_graph"], found["counted_steps"]) == (True, JOB["steps"])
 
 
 def test_spawned_ranks(tmp_path):
