@@ -76,10 +76,12 @@ class Script(pl.Callback):
 
     def on_train_batch_end(self, trainer, *_):
         stage = self.stage
+        if trainer.strategy.is_idle:
+            return
         if self.learner in stage.dying:
             stage.kill(self.learner)
         if self.learner == RECEIVER and not stage.seen_20.is_set():
-            if trainer.global_step == 20:
+            if trainer.strategy.own_steps == 20:
                 stage.seen_20.set()
                 stage.kill(RECEIVER)
         elif self.learner == RECEIVER:  # back at work: with all that it needed
