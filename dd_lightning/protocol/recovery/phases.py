@@ -31,7 +31,7 @@ from dd_lightning.protocol.merges.intake import Intake
 from dd_lightning.protocol.merges.results import Results
 from dd_lightning.protocol.messages import Contribution, Installed, SnapshotPart
 from dd_lightning.protocol.recovery.gathering import Gathering
-from dd_lightning.protocol.recovery.passes import Pass
+from dd_lightning.protocol.recovery.passes import Pass, Source
 from dd_lightning.protocol.recovery.replacement import Replacement
 from dd_lightning.protocol.run_parts import COLLECTING, GATHERING, MERGING, RETURNING
 from dd_lightning.protocol.saving.checkpoints import Checkpoints
@@ -75,6 +75,7 @@ class Recovery:
             source.member = member
             source.sent_s = -math.inf
             source.heard_s = now
+            source = None if self._has_installed(source) else source
         if not standing.bases:
             # It may hold some fragments of another line, from a download that has broken off.
             has_changed = bool(run.merges) or run.history.resumed
@@ -95,11 +96,17 @@ class Recovery:
         source = last and last.source_of(member)
         if not (source and source.owes_install) or self.current not in (None, last):
             return
-        if self.current or not self.run.book.merging:
+        if member.versions == self.run.versions:  # only its word of the install was lost
+            source.owes_install = False
+            source.is_done = not source.is_given_up
+        elif self.current or not self.run.book.merging:
             source.is_given_up = False
             self._rounds.cancel_all(now)
             self.current = last
             self._enter(RETURNING)
+
+    def _has_installed(self, source: Source) -> bool:
+        return self.run.recovery.phase == RETURNING and not source.owes_install
 
     def _set_apart(self, member: Member, standing: Standing | None = None) -> None:
         run = self.run
@@ -347,7 +354,7 @@ class Recovery:
             if standing is None or standing.order:
                 continue
             source = self.current and self.current.source_of(member)
-            is_kept = phase == RETURNING and source and not source.is_given_up
+            is_kept = source and source.owes_install and not source.is_given_up
             if standing.bases and not is_kept and not member.must_reload:
                 may_be_source = phase == COLLECTING or (
                     phase == GATHERING and not worth.repeats_steps(run, member, standing)

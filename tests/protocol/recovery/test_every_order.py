@@ -146,7 +146,7 @@ class Run:
                 site.take(action.message, action.payload, now)
             case msg.Contribution():
                 header = site.link.header(action, VALUES if action.anchor is None else DELTA)
-                weights = action.values["w000"]
+                weights = action.values.get("w000")  # word of an earlier upload has none
                 if getattr(header, "bits", 0):  # only its own work
                     weights = weights - action.anchor["w000"]
                 self.send(site.session, header, weights)
