@@ -27,8 +27,9 @@ from dd_lightning.learner.adapter import MOST_SKIPPED, MOST_WITHOUT_STEP, Traine
 from dd_lightning.learner.clock.schedulers import has_negative_length
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.cuts import CutRecorder, ShardFiles
-from dd_lightning.learner.data.dividing import for_training
+from dd_lightning.learner.data.dividing import for_training, has_plain_sampler
 from dd_lightning.learner.data.preparing import SharedData, note_own
+from dd_lightning.learner.data.randomness import mixed, seeded
 from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.slots import ask_slot
 from dd_lightning.learner.data.watched import has_indices
@@ -420,7 +421,7 @@ class LearnerHooks(Strategy):
         is_asked = self.data == "shard"
         if trainer.overfit_batches:
             options = dataclasses.replace(options, data="none")
-        elif is_asked and not trainer._accelerator_connector.use_distributed_sampler:
+        elif is_asked and not self._is_distributed:
             options = dataclasses.replace(options, data="seed" if has_indices(loader) else "none")
         elif is_asked and not (self._divides_streams or has_indices(loader)):
             options = dataclasses.replace(options, data="none")
@@ -429,7 +430,24 @@ class LearnerHooks(Strategy):
         if not (options.deals or self._is_training):
             return loader
         # The number of steps that `configure_optimizers` asks for depends on the planned learners.
-        return for_training(loader, options, self._slot, copies=True)
+        divides = self._is_distributed or not has_plain_sampler(loader)  # as under DDP
+        return for_training(loader, options, self._slot, divides=divides, copies=True)
+
+    @property
+    def _is_distributed(self) -> bool:
+        """Whether DDP would divide the script's loader among its ranks."""
+        return bool(self._trainer._accelerator_connector.use_distributed_sampler)
+
+    def _reload(self, make_loader: Callable[[], Any]) -> Any:
+        """Make the script's loader of a later epoch.
+
+        DDP divides a data set that every rank has drawn alike, so all learners draw it alike too.
+        """
+        slot = self._joined.slot
+        if not (self.options.deals and self._is_distributed and slot.learners != 1):
+            return make_loader()
+        with seeded(mixed(slot.seed, f"epoch {self._trainer.current_epoch}")):
+            return make_loader()
 
     def _before_start_hooks(self) -> None:
         self._joined.streams.make_common()
@@ -477,7 +495,7 @@ class LearnerHooks(Strategy):
         steps = steps_of_epochs(trainer, range(trainer.max_epochs))
         self._require_enough_epochs(steps)
         if steps < (learner.max_steps or math.inf):  # its epochs end first
-            learner.data.is_by_epochs = True
+            learner.data.is_by_epochs |= trainer.max_epochs != IMPLICIT_EPOCHS
             if not learner.shares_clock:
                 learner.count_own_steps()
             if trainer.max_epochs != IMPLICIT_EPOCHS and not learner.has_checkpoint:

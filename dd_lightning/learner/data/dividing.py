@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from torch.utils.data import RandomSampler, SequentialSampler, WeightedRandomSampler
+
 from dd_lightning.learner.data import tar_shards
 from dd_lightning.learner.data.dealt import DealtLoader
 from dd_lightning.learner.data.passes import Reading
@@ -60,6 +62,12 @@ def for_training(
         if beside is not None and isinstance(reading, Stream):
             beside.append(reading)
     return loader
+
+
+def has_plain_sampler(loader: Any) -> bool:
+    """Return whether the loader draws with a sampler of torch's that knows nothing of ranks."""
+    sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
+    return type(sampler) in (RandomSampler, SequentialSampler, WeightedRandomSampler)
 
 
 def _copy_of(loader: Any) -> Any:

@@ -34,6 +34,18 @@ def seed_host(seed: int) -> None:
     np.random.seed(seed)
 
 
+@contextlib.contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Seed the CPU's generators for a `with` block. A seed that the block sets itself stays."""
+    states = host_rng_states()
+    seed_host(seed)
+    try:
+        yield
+    finally:
+        if torch.initial_seed() == seed:
+            restore_rng(states)
+
+
 def mix_host_seeds(salt: str) -> None:
     """Seed the CPU's generators of torch, numpy and Python anew, from their seeds and a salt."""
     torch.default_generator.manual_seed(mixed(torch.initial_seed(), salt))

@@ -78,6 +78,16 @@ class _FitLoop(_Loop):
         self._plain.run()
         self.trainer.strategy._after_loop()
 
+    def setup_data(self) -> None:
+        loop: Any = self
+        source = loop._data_source
+        if self._ours.has_begun and self._ours.is_training():
+            source.dataloader = functools.partial(self.trainer.strategy._reload, source.dataloader)
+        try:
+            self._plain.setup_data()
+        finally:
+            vars(source).pop("dataloader", None)
+
     def on_advance_start(self) -> None:
         self._ours.before_epoch()
         self._plain.on_advance_start()

@@ -11,6 +11,7 @@ import itertools
 import random
 import threading
 from dataclasses import dataclass
+from functools import partial
 
 import lightning.pytorch as pl
 import numpy as np
@@ -18,7 +19,7 @@ import pytest
 import torch
 import webdataset as wds
 from lightning.fabric import Fabric
-from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
+from torch.utils.data import DataLoader, IterableDataset, Subset, WeightedRandomSampler
 
 from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.network import WanProfile
@@ -139,7 +140,7 @@ def fabric(net, loaders, options, steps, epochs):
     strategy.learner.end()
 
 
-def trainer(net, loaders, options, steps, epochs):
+def trainer(net, loaders, options, steps, epochs, reload=None, **settings):
     class Module(pl.LightningModule):
         def training_step(self, batch, _):
             return None if self.trainer.strategy.is_idle else self.net(**inputs_of(batch))
@@ -149,7 +150,11 @@ def trainer(net, loaders, options, steps, epochs):
 
     module = Module()
     module.net = net
-    length = {"max_steps": steps or -1, "max_epochs": epochs}
+    length = {"max_steps": steps or -1, "max_epochs": epochs} | settings
+    if reload:
+        Module.train_dataloader = lambda _: reload()
+        length["reload_dataloaders_every_n_epochs"] = 1
+        loaders = [None]
     fitter = pl.Trainer(**QUIET | length, strategy=DecoupledDiLoCoStrategy(**options))
     fitter.fit(module, loaders if len(loaders) > 1 else loaders[0])
 
@@ -392,6 +397,22 @@ def test_batches_that_are_fetched_without_gradients_are_dealt_or_refused(play, b
             play(story)
     else:
         assert sorted(play(story).trained) == list(range(SAMPLES))
+
+
+def test_a_data_set_that_each_epoch_draws_anew_is_drawn_alike(play):
+    def reload():
+        return DataLoader(Subset(ROWS, torch.randperm(SAMPLES)[:480].tolist()), 24, shuffle=True)
+
+    run = play(Story(partial(trainer, reload=reload), "shuffled", steps=None, epochs=3))
+    epochs = [run.trained[at : at + 480] for at in range(0, len(run.trained), 480)]
+    assert [len(set(rows)) for rows in epochs] == [480] * 3
+    assert set(epochs[1]) != set(epochs[2])
+
+
+def test_epochs_stay_whole_where_ddp_would_keep_them_so(play):
+    loop = partial(trainer, use_distributed_sampler=False)
+    run = play(Story(loop, "own data", ((1, 24), (1, 24)), steps=None, epochs=1))
+    assert sorted(run.trained) == list(range(2 * SAMPLES))
 
 
 def test_a_site_with_its_own_data_reads_all_of_it(play):
