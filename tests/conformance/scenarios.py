@@ -20,7 +20,7 @@ from tests.conformance.live_syncer import LiveSyncer
 from tests.conformance.observing import checkpoint, exponential
 from tests.conformance.place import Place, config, fit_in_rank, is_finite, values
 from tests.conformance.ranks import Ranks
-from tests.trainers import QUIET, Regression, assert_equal, run_threads
+from tests.trainers import QUIET, Regression, assert_equal, own_step, run_threads
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,7 @@ class Poisoned(Regression):
 
     def training_step(self, batch, batch_idx):
         loss = super().training_step(batch, batch_idx)
-        return loss * float("nan") if batch_idx == 6 else loss
+        return loss * float("nan") if own_step(self.trainer) == 6 else loss
 
 
 POISONED = {"preset": "short_run", "fragments": 2, "sync_every": 4, "min_learners": 2}

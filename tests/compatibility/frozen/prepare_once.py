@@ -13,7 +13,7 @@ class Module(toy.Module):
 
 
 def main():
-    toy.trainer().fit(module := Module(), toy.loader())
+    toy.trainer(callbacks=[toy.together()]).fit(module := Module(), toy.loader())
     toy.meet()
     return [module.net.seen]
 

@@ -14,10 +14,16 @@ HAS_RUN_FOLDER = True
 
 class Rows:
     def __len__(self):
-        return len(Path("rows.txt").read_text().split())
+        return len(self.read())
 
     def __getitem__(self, index):
-        return int(Path("rows.txt").read_text().split()[index])
+        return self.read()[index]
+
+    def read(self):
+        rows = [int(row) for row in Path("rows.txt").read_text().split()]
+        if rows != toy.ALL:
+            Path("was read in part").touch()
+        return rows
 
 
 class Module(toy.Module):
@@ -50,9 +56,7 @@ def main():
 
 
 def check(first, second, log):
-    # The batch before the crash is trained, but the crashed process reports nothing.
-    assert first and second and set(first + second) <= set(toy.ALL)
-    assert len(set(toy.ALL) - set(first + second)) in (0, 16)
+    assert first and second and not Path("was read in part").exists()
 
 
 if __name__ == "__main__":

@@ -79,17 +79,21 @@ def loader():
     return DataLoader(ALL, 16, shuffle=True)
 
 
-def fit(batches, data="auto"):
-    """Return the samples of one epoch under the Trainer."""
+def together():
+    """Return a callback under which both learners make every step. A slow one would skip some."""
 
     def keep_pace(trainer, *_):
-        if trainer.num_training_batches < float("inf"):  # else a slow learner would read less
+        if trainer.num_training_batches < float("inf"):
             meet(f"step{trainer.global_step}")
 
-    together = pl.callbacks.LambdaCallback(
+    return pl.callbacks.LambdaCallback(
         on_train_start=lambda *_: meet("joined"), on_train_batch_start=keep_pace
     )
-    trainer(data, callbacks=[together]).fit(module := Module(), batches)
+
+
+def fit(batches, data="auto"):
+    """Return the samples of one epoch under the Trainer."""
+    trainer(data, callbacks=[together()]).fit(module := Module(), batches)
     return module.net.seen
 
 

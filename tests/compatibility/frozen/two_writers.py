@@ -21,7 +21,10 @@ class Module(toy.Module):
 def main():
     logger, saver = pl.loggers.CSVLogger("logs", version="a"), pl.callbacks.ModelCheckpoint("out")
     trainer = toy.trainer(
-        logger=logger, log_every_n_steps=1, callbacks=[saver], enable_checkpointing=True
+        logger=logger,
+        log_every_n_steps=1,
+        callbacks=[saver, toy.together()],
+        enable_checkpointing=True,
     )
     trainer.fit(Module(), toy.loader())
     trainer.save_checkpoint("out/final.ckpt")
