@@ -73,7 +73,8 @@ class Seeing(Regression):
         self.optimizer, self.seen = optimizer, []
 
     def training_step(self, batch, batch_idx):
-        self.seen.append(int(batch[1][0]))
+        if not self.trainer.strategy.is_idle:
+            self.seen.append(int(batch[1][0]))
         return super().training_step(batch, batch_idx)
 
     def configure_optimizers(self):
