@@ -8,10 +8,14 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from transformers import TrainerControl
+from transformers import Trainer, TrainerControl
 
 from dd_lightning.learner.clock.landing import landing, with_tens
 from dd_lightning.learner.loaders import length_of
+from dd_lightning.learner.wrappers import locals_of_caller
+
+# The Trainer divides its sums of losses by the steps since these. Older versions lack the second.
+ORIGINS = ("_globalstep_last_logged", "_initial_global_step")
 
 
 def without_last_epoch(count: Callable[..., tuple[Any, ...]], *args: Any, **kwargs: Any) -> Any:
@@ -23,6 +27,7 @@ class StateClock:
     """Moves a `TrainerState`. The Trainer's loop only provides the batches."""
 
     def __init__(self) -> None:
+        self._trainer: Any = None
         self._handler: Any = None  # of the Trainer's callbacks
         self._steps = 0  # in an epoch; 0 if the data has no length
         self._epoch = 0  # the one whose end the callbacks hear of next
@@ -31,12 +36,13 @@ class StateClock:
 
     def begin(self, args: Any, state: Any, loader: Any, handler: Any, position: int) -> None:
         """Put a Trainer that has just joined at the run's step."""
+        self._trainer = locals_of_caller(Trainer).get("self")
         self._handler = handler
         self._steps = math.ceil(length_of(loader) / args.gradient_accumulation_steps)
         if self._steps:
             self._epoch = state.global_step // self._steps
             state.num_train_epochs = math.ceil(state.max_steps / self._steps)
-        state.global_step = min(position, state.max_steps - 1)
+        self._move(state, min(position, state.max_steps - 1) - state.global_step)
 
     def pass_epochs(self, args: Any, state: Any, skipped: Any) -> None:
         """Before a step, tell the callbacks of the epochs that were missed, in order."""
@@ -66,7 +72,7 @@ class StateClock:
                 lag, [*with_tens(step + 1), *((step, int(steps or 0)) for steps in every)]
             )
             lag -= lag % 2  # so a script that alternates keeps its turns
-        state.global_step += lag
+        self._move(state, lag)
 
     def end_step(self, state: Any, control: Any) -> None:
         """Set `epoch`, and end the loop's pass if the run's epoch is over."""
@@ -80,3 +86,10 @@ class StateClock:
         """The loop's pass has ended. In a fast learner, that is before the run's epoch does."""
         if self._steps:
             self._epoch = min(self._epoch, state.global_step // self._steps) + 1
+
+    def _move(self, state: Any, steps: int) -> None:
+        """Move `global_step`, so that the Trainer's means stay those of the steps that it makes."""
+        state.global_step += steps
+        for name in ORIGINS:
+            if hasattr(self._trainer, name):
+                setattr(self._trainer, name, getattr(self._trainer, name) + steps)

@@ -155,6 +155,14 @@ def test_epochs_of_different_lengths_are_refused(play):
         play(OwnData, Events())
 
 
+class Level(Net):
+    """Has the gradients of `Net`, but always a loss of 1, so every mean of its losses is known."""
+
+    def forward(self, x):
+        loss = super().forward(x)["loss"]
+        return {"loss": loss - loss.detach() + 1}
+
+
 class HuggingFace:
     """One process of a script with Hugging Face's Trainer, which notes its steps and epochs."""
 
@@ -185,12 +193,15 @@ class HuggingFace:
         if self.machine is not None:
             callbacks, learners = [DecoupledDiLoCoCallback(**self.machine.options), Notes()], 2
         quiet = {"report_to": [], "save_strategy": "no", "disable_tqdm": True, "use_cpu": True}
+        quiet["logging_steps"] = 10
         arguments = transformers.TrainingArguments(
             f"out-{id(self)}", num_train_epochs=EPOCHS, per_device_train_batch_size=1, **quiet
         )
         rows = [{"x": torch.full([3], row / 10)} for row in range(BATCHES * learners)]
-        trainer = transformers.Trainer(Net(), arguments, train_dataset=rows, callbacks=callbacks)
-        self.last_step = trainer.train().global_step
+        trainer = transformers.Trainer(Level(), arguments, train_dataset=rows, callbacks=callbacks)
+        self.last_step, mean_loss, _ = trainer.train()
+        logs = trainer.state.log_history
+        self.losses = [mean_loss, *(log["loss"] for log in logs if "loss" in log)]
         return self
 
 
@@ -205,6 +216,8 @@ def test_hugging_faces_trainer_has_the_runs_steps_and_epochs(play, event, tmp_pa
     last = last_training(run, 1)
     assert last.last_step == last_training(run, 0).last_step == STEPS
     assert all(epoch == pytest.approx(plain.rates[step][1]) for step, epoch in run.rates(1))
+    for losses in (plain.losses, last.losses, last_training(run, 0).losses):
+        assert len(losses) > 2 and losses == pytest.approx([1] * len(losses))
     if event == "rolled back":
         assert len(run.rates(0)) >= STEPS + 30
     elif event != "fast":
