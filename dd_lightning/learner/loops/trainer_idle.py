@@ -91,14 +91,6 @@ def missed_epoch(trainer: Any) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def short_validation(loop: Any) -> Iterator[None]:
-    """Let a validation read one batch of each loader."""
-    loop.setup_data()
-    with _replaced(loop, "_max_batches", [min(1, batches) for batches in loop._max_batches]):
-        yield
-
-
-@contextlib.contextmanager
 def _replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
     attributes = vars(owner)
     before = {name: attributes[name]} if name in attributes else {}

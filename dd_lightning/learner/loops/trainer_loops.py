@@ -160,10 +160,9 @@ class _EpochLoop(_Loop):
 
 class _ValidationLoop(_Loop):
     def run(self) -> Any:
-        if not (self._ours.is_training() and self._ours.clock.has_missed_epoch):
-            return self.trainer.strategy._validate(self._plain.run)
-        with trainer_idle.short_validation(self):
-            return self._plain.run()
+        if self._ours.is_training() and self._ours.clock.has_missed_epoch:
+            return self._plain.run()  # It is whole, since scripts keep and compare its scores.
+        return self.trainer.strategy._validate(self._plain.run)
 
 
 @functools.cache

@@ -118,6 +118,16 @@ def test_a_late_learner_has_the_first_ones_reference_and_averages_of_trained_wei
         assert (average - built.head.weight).norm() > trained / 3
 
 
+def test_a_missed_epoch_has_a_whole_validation(play):
+    class Scores(habits.Habit):
+        def on_validation_batch_end(self, outputs, batch, index):
+            self.events.append((self.current_epoch, index))
+
+    run = play(Scores, Events(late_by=40))
+    assert last_training(run, 1).events == plain_run(Scores).events
+    assert (0, 1) in last_training(run, 1).events
+
+
 def test_start_epoch_run_goes_straight_to_the_runs_epoch(play):
     class Straight(HABITS["cosine by epoch"]):
         def run(self):
