@@ -136,6 +136,7 @@ class Copy:
         saver = pl.callbacks.ModelCheckpoint(self.files.dirpath, save_last=True)
         self.loggers = self._loggers(pl.loggers)
         settings = QUIET | {"max_epochs": 1, "enable_checkpointing": True, "log_every_n_steps": 1}
+        settings["limit_train_batches"] = STEPS // 2  # which a learner's divided epoch has too
         given = {"callbacks": [saver], "logger": self.loggers}
         if self.options:
             given["strategy"] = dd_lightning.DecoupledDiLoCoStrategy(**self.options)

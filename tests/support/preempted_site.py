@@ -80,6 +80,7 @@ class Diary:
         self.disk = folder / "disk"
         self.disk.mkdir(parents=True, exist_ok=True)
         self.learner = None
+        self.is_idle = lambda: False  # in a Trainer's batch that trains nothing
         self.made = 0
         self._file = folder / f"rank-{os.environ.get('RANK', 0)}.jsonl"
         self._steps = steps
@@ -87,6 +88,8 @@ class Diary:
         self._ids = []
 
     def forward(self, ids):
+        if self.is_idle():
+            return
         if self.made == self._steps and not self._ids:
             wait_for_report(self.learner())
             if dist.is_initialized():
@@ -96,6 +99,8 @@ class Diary:
         self._position = self.learner().read_position()
 
     def stepped(self, optimizer):
+        if self.is_idle():
+            return
         row = {"position": self._position, "ids": self._ids, "is_first": not self.made}
         with self._file.open("a") as file:
             print(json.dumps(row | {"rate": optimizer.param_groups[0]["lr"]}), file=file)
@@ -230,6 +235,7 @@ def trainer(script, diary):
     saver = pl.callbacks.ModelCheckpoint(**saving)
     strategy = DecoupledDiLoCoStrategy(data=script.data)
     diary.learner = lambda: strategy._learner
+    diary.is_idle = lambda: strategy.is_idle
     options = QUIET | {"enable_checkpointing": True, "devices": script.ranks, "callbacks": [saver]}
     options["accumulate_grad_batches"] = script.accumulated
     fitter = pl.Trainer(**options, strategy=strategy, max_steps=MAX_STEPS)
