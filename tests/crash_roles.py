@@ -94,7 +94,7 @@ def train(folder: Path, learner: str, address: str, steps: int = STEPS) -> int:
         ckpt_path=newest_whole(own),
         weights_only=False,
     )
-    return trainer.global_step
+    return trainer.strategy.own_steps
 
 
 class Role:

@@ -486,6 +486,7 @@ class LearnerHooks(Strategy):
         trainer, learner = self._trainer, self._joined
         intervals = (config.interval for config in trainer.lr_scheduler_configs)
         learner.data.is_by_epochs = "epoch" in intervals
+        learner.data.has_length = trainer.max_epochs not in (-1, IMPLICIT_EPOCHS)
         if trainer.max_epochs <= 0:
             return
         if math.isinf(trainer.num_training_batches):
@@ -495,10 +496,10 @@ class LearnerHooks(Strategy):
         steps = steps_of_epochs(trainer, range(trainer.max_epochs))
         self._require_enough_epochs(steps)
         if steps < (learner.max_steps or math.inf):  # its epochs end first
-            learner.data.is_by_epochs |= trainer.max_epochs != IMPLICIT_EPOCHS
+            learner.data.is_by_epochs |= learner.data.has_length
             if not learner.shares_clock:
                 learner.count_own_steps()
-            if trainer.max_epochs != IMPLICIT_EPOCHS and not learner.has_checkpoint:
+            if learner.data.has_length and not learner.has_checkpoint:
                 learner.data_report.steps = steps
 
     def _require_enough_epochs(self, steps: float) -> None:

@@ -61,6 +61,7 @@ class LearnerData:
         prepared: the readings of the loaders that a script's own loop has prepared.
         is_by_epochs: the end or a schedule of the training counts epochs.
         ends_by_epochs: a Trainer has no other length. Equal learners then read one part each.
+        has_length: False if a Trainer was given no length, so that time or a callback ends it.
         has_drawn_before: an earlier process of this learner has read batches.
     """
 
@@ -72,6 +73,7 @@ class LearnerData:
         self.prepared: list[Reading] = []
         self.is_by_epochs = False
         self.ends_by_epochs = False
+        self.has_length = True
         self.has_drawn_before = False
         self._earlier = Earlier(True, False, {}, {})
         self._draws: dict[str, Draw] = {}  # by the deck's name
@@ -256,7 +258,7 @@ class LearnerData:
         if self._is_checked:
             return
         self._is_checked = True
-        is_by_epochs = self.is_by_epochs or session.bound != BY_STEPS
+        is_by_epochs = self.is_by_epochs or (session.bound != BY_STEPS and self.has_length)
         is_first_process = not (self._is_restarted or self._earlier.has_checkpoint)
         must_share = is_by_epochs and is_first_process
         decks = [draw.deck.name for own in self._divided for draw in own.draws] * must_share
