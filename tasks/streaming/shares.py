@@ -16,6 +16,7 @@ from functools import cached_property
 import numpy as np
 import xxhash
 
+from dd_lightning.tasks.data.fetch import PIPE, open_file
 from dd_lightning.tasks.data.files import (
     IMAGE_SUFFIXES,
     MAX_ASKED,
@@ -32,6 +33,7 @@ from dd_lightning.tasks.data.records import (
 from .held_out import MAX_BYTES, SHARE, HeldOut
 
 HELD_OUT_FILES = 10_000  # at most, of those that are one sample each
+SEEN_BYTES = 4096
 SHARD_ROWS = 20  # files with fewer rows are held out whole,
 SHARD_BYTES = 2**13  # and so are smaller ones of plain text or tokens
 PIECES = 256  # few files are cut into about so many pieces in all,
@@ -57,6 +59,7 @@ class Source:
         is_streamed: whether the files can only be read from their beginning.
         is_small: whether the files total at most `SMALL_BYTES`.
         set_name: the named validation set to which it belongs, if any.
+        beginning: a hash of one file's first bytes, since two corpora may have equal listings.
     """
 
     name: str
@@ -69,6 +72,7 @@ class Source:
     is_small: bool = False
     held_out: HeldOut | None = None
     set_name: str = ""
+    beginning: str = ""
 
     @classmethod
     def sequential(cls, name: str, files: Sequence[File], weight: float) -> Source:
@@ -98,6 +102,7 @@ class Source:
             has_shards=has_shards,
             is_streamed=not piece_bytes,
             is_small=0 < sum(file.size or median_bytes for file in files) <= SMALL_BYTES,
+            beginning=_beginning(sample[-1]),
         )
 
     @cached_property
@@ -117,10 +122,10 @@ class Source:
     @cached_property
     def identity(self) -> str:
         """A hash that is equal for every copy of these files, wherever it is stored."""
-        return self.identity_at(1.0)
+        return self.identity_at(1.0) + self.beginning
 
     def identity_at(self, weight: float) -> str:
-        """Return a hash of the files and a weight."""
+        """Return a hash of the files' names and sizes, and of a weight."""
         listing = "".join(f"{file.name}\0{file.size}\0" for file in self.files)
         layout = f"{self.layers}{self.held_out is None}" if self.has_shards else ""
         return f"{_hash(f'{listing}{weight}{self.part}{layout}'):016x}"
@@ -215,6 +220,13 @@ def _survey(file: File, opener: Opener) -> tuple[bool, int]:
     if format_of(file, TEXT) in (PLAIN, TOKENS):  # its rows are cut wherever a piece ends
         return size >= SHARD_BYTES, 4 * PIECE_BYTES
     return has_shards, max(PIECE_BYTES, PIECE_ROWS * sum(rows) // max(1, len(rows)))
+
+
+def _beginning(file: File) -> str:
+    if file.url.startswith(PIPE):  # its command is in its name
+        return ""
+    with open_file(file.url, size=file.size) as stream:
+        return xxhash.xxh32_hexdigest(stream.read(SEEN_BYTES))
 
 
 def _shuffled(files: Sequence[File]) -> tuple[File, ...]:

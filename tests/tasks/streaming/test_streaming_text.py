@@ -310,8 +310,8 @@ def test_a_text_without_line_ends_is_divided_between_its_characters(tmp_path):
 
 def test_changes_of_the_mixture_and_the_shape_repeat_nothing(stream, tmp_path):
     web, books = (
-        str(write_texts(tmp_path / f"{first}.jsonl", map(str, range(first, first + 500))))
-        for first in (0, 500)
+        str(write_texts(tmp_path / name / "a.jsonl", map(str, range(first, first + 400))).parent)
+        for name, first in (("web", 100), ("books", 500))  # Their files' names and sizes are equal.
     )
     phases = [({web: 7, books: 1}, 8, 4), ({web: 1, books: 1}, 8, 4), (books, 6, 4)]
     phases += [({web: 3, books: 1}, 6, 8), ({web: 1, books: 3}, 8, 4)]
