@@ -43,6 +43,14 @@ class Reader(msgspec.Struct):
     keeps_part: bool = False
     has_left: bool = False  # and has given its lease back
 
+    @property
+    def last_pass(self) -> int:
+        """The pass in which it has stopped. What it has given back may be of that pass."""
+        hand = self.hand
+        if self.has_left and hand.ranges:
+            return (hand.ranges[-1][1] - 1) // hand.size
+        return hand.pass_number
+
 
 class Cursor:
     """What is dealt of one data set, and who holds what."""
@@ -121,7 +129,7 @@ class Cursor:
         """Return the first pass from which a hand is dealt, and close those that all have left."""
         passes = [other.hand.pass_number for other in present]
         if not hand.end:  # a newcomer begins where the others are
-            passes = passes or [other.hand.pass_number for other in self.readers.values()]
+            passes = passes or [other.last_pass for other in self.readers.values()]
             return min(passes) if present else max(passes)
         own = hand.pass_number
         self.dealt.add(0, (min([own, *passes]) - 1) * self.size)

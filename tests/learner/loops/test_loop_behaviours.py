@@ -22,6 +22,7 @@ from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.learner.values import ModelValues
 from dd_lightning.protocol.config import SyncerConfig
 from tests.support.loops import ADDRESS, Net
+from tests.syncer_process import until
 from tests.trainers import QUIET, WAIT_S, assert_equal, run_threads, values
 
 pytestmark = [
@@ -199,6 +200,7 @@ def test_learners_with_the_same_seed_that_come_in_turn_share_an_epoch(running, l
     for name, model in (("east", east), ("west", west)):
         torch.manual_seed(0)
         loop(model, ROWS, 3, learner=name)
+        until(lambda: not running.core.run.live)  # Its lease is free once its goodbye has come.
     assert flat(east.batches + west.batches) == list(range(24))
 
 
