@@ -12,7 +12,6 @@ import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import torch
@@ -308,23 +307,26 @@ class WhitenedAverage(Average):
             proportional to it.
         bf16: compute the largest product of whitening in bfloat16.
         min_numel: matrices of fewer elements are only averaged.
+        int8_rows: strips of at least so many rows are multiplied in 8-bit integers, which is fast
+            only on a CPU with AVX-512 VNNI. At 0, none are.
     """
 
     tile: int = TILE
     bf16: bool = False
     min_numel: int = 16
+    int8_rows: int = 0
 
     def __post_init__(self) -> None:
         check_number("merge.tile", self.tile, 2, 2 * TILE)  # beyond, float32 is too coarse
         check_number("merge.min_numel", self.min_numel, 0)
+        check_number("merge.int8_rows", self.int8_rows, 0)
 
     def finish(self, updates: Mapping[str, Update], threads: int) -> None:
         self.whiten(_compute_matrices(updates, self.min_numel, threads), threads)
 
     def whiten(self, stacks: Mapping[str, Tensor], threads: int) -> None:
         """Whiten a fragment's updates in place; each has the shape [matrices, rows, columns]."""
-        matrices = [matrix for stack in stacks.values() for matrix in stack]
-        whiten(matrices, self.tile, threads, bf16=self.bf16)
+        whiten([*stacks.values()], self.tile, threads, bf16=self.bf16, int8_rows=self.int8_rows)
 
 
 @dataclass(frozen=True, slots=True)
@@ -381,7 +383,7 @@ class Whitened(RadialDirectionalRows):
 
     def whiten(self, stacks: Mapping[str, Tensor], threads: int) -> None:
         """Whiten a fragment's updates in place; each has the shape [matrices, rows, columns]."""
-        whiten([matrix for stack in stacks.values() for matrix in stack], self.tile, threads)
+        whiten([*stacks.values()], self.tile, threads)
 
 
 @dataclass(frozen=True, slots=True)
@@ -419,11 +421,10 @@ class Adaptive(Whitened):
         self, updates: Mapping[str, Update], shared: Mapping[str, float], threads: int
     ) -> None:
         stacks = _compute_matrices(updates, self.min_numel, threads)
-        matrices = [matrix for stack in stacks.values() for matrix in stack]
-        shares = [shared[name] for name, stack in stacks.items() for _ in stack]
-        squares = iter(whiten(matrices, self.tile, threads, shared=shares, bf16=self.bf16))
-        for name, stack in stacks.items():
-            updates[name].square = sum(islice(squares, len(stack)))
+        shares = [shared[name] for name in stacks]
+        squares = whiten([*stacks.values()], self.tile, threads, shared=shares, bf16=self.bf16)
+        for name, square in zip(stacks, squares, strict=True):
+            updates[name].square = square
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,235 +4,276 @@ For X with no more rows than columns, the result is a·X + b·(I + X·Xᵀ/λ)�
 one step of the QDWH iteration toward the polar factor (Nakatsukasa, Bai and Gygi, 2010). With m
 rows it takes 3·m to 4·m operations an element, where five Newton-Schulz steps take 20·m to 30·m.
 
-The work is split into blocks by the shapes alone, so any number of threads gives the same bits.
+The functions here take one strip, or a batch of small ones. `products.py` does the multiplying.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import torch
 from torch import Tensor
 
-from dd_lightning.algorithm.sums import SAFE, large_empty
+from dd_lightning.algorithm import products
+from dd_lightning.algorithm.products import Map, Products, blocks, empty_square, products_of
+from dd_lightning.algorithm.sums import SAFE
 
 TILE = 4096  # most rows that are whitened together
 DAMPING = 0.5  # √λ, in root-mean-square singular values
 MOST_GAIN = 6.0  # b; updates of full rank need 4 to 5
 MOST_STRETCH = 2.0  # limit of the factor that restores the shared progress
-BLOCK = 256  # rows or columns of one thread's share of the work
 LEAST_FOR_THREADS = 1 << 18  # elements
+BATCH = 1 << 19  # elements of small matrices that are whitened together
+LEAST_BATCH = 8  # matrices of one shape; fewer are not worth the copy
 
-Map = Callable[..., Iterable[Any]]
+Part = tuple[int, Tensor]  # a strip or a stack of strips, and the index of the stack that holds it
 
 
 def whiten(
-    matrices: Sequence[Tensor],
+    stacks: Sequence[Tensor],
     tile: int = TILE,
     threads: int = 1,
     *,
     shared: Sequence[float] | None = None,
     bf16: bool = False,
+    int8_rows: int = 0,
 ) -> list[float]:
-    """Whiten each matrix in place, and return the squares of their new lengths.
+    """Whiten each matrix or stack of matrices in place, and return the squares of their lengths.
 
-    A strip that is being worked on needs at most twice its memory in addition.
+    A strip that is being worked on needs at most 2.5 times its memory in addition.
 
     Args:
         tile: a matrix whose shorter side is longer than this is whitened in strips.
-        shared: a number from 0 to 1 for each matrix. At 0, the default, the result has the length
+        shared: a number from 0 to 1 for each stack. At 0, the default, the result has the length
             of the update. At 1 it is stretched until it goes as far along the update as the
             update itself.
-        bf16: compute the largest product in bfloat16. X·Xᵀ and its inverse stay in float32,
-            because their rounding errors would exceed λ.
+        bf16: compute the largest product in bfloat16.
+        int8_rows: strips of at least so many rows are multiplied in 8 bits; at 0, none are.
     """
-    shares = shared or [0.0] * len(matrices)
-    tiles = [
-        (index, part) for index, matrix in enumerate(matrices) for part in _tiles(matrix, tile)
-    ]
+    shares = shared or [0.0] * len(stacks)
+    jobs = list(_jobs(stacks, tile))
 
-    def run(each_tile: Map, each_block: Map) -> list[float]:
-        squares = [0.0] * len(matrices)
-        done = each_tile(
-            lambda numbered_tile: _whiten(
-                numbered_tile[1], shares[numbered_tile[0]], bf16, each_block
-            ),
-            tiles,
-        )
-        for (index, _), square in zip(tiles, done, strict=True):
-            squares[index] += square
+    def run(each_job: Map, each_block: Map) -> list[float]:
+        def products_for(strip: Tensor) -> Products:
+            return products_of(strip, each_block, bf16, int8_rows)
+
+        squares = [0.0] * len(stacks)
+        for found in each_job(lambda job: _whiten_job(job, shares, products_for), jobs):
+            for index, square in found:
+                squares[index] += square
         return squares
 
-    if threads == 1 or all(part.numel() < LEAST_FOR_THREADS for _, part in tiles):
+    sizes = (sum(part.numel() for _, part in job) for job in jobs)
+    if threads == 1 or all(size < LEAST_FOR_THREADS for size in sizes):
         return run(map, map)
     # Several tiles share the workers, which would otherwise idle while one tile is factorized.
     with ThreadPoolExecutor(threads) as workers, ThreadPoolExecutor(threads) as leaders:
         return run(leaders.map, workers.map)
 
 
-def has_bf16_products() -> bool:
-    """Return whether this CPU multiplies bfloat16 in hardware. Emulation is far slower than
-    float32. Processors with AMX have the AVX-512 instructions too."""
-    if not torch.backends.mkldnn.is_available():
-        return False
-    if hasattr(torch.cpu, "get_capabilities"):
-        return bool(torch.cpu.get_capabilities().get("avx512_bf16"))
-    return torch.cpu._is_avx512_bf16_supported()  # older versions of torch
-
-
-def operations(rows: int, columns: int, tile: int = TILE) -> float:
-    """Return the floating-point operations that `whiten` needs for one matrix."""
+def operations(rows: int, columns: int, tile: int = TILE) -> tuple[float, float]:
+    """Return the operations for one matrix: of its products with X, and of the inverse."""
     if not rows * columns:
-        return 0.0
+        return 0.0, 0.0
     short, long = sorted((rows, columns))
     side = short / math.ceil(short / tile)
-    return short * side * (3 * long + side)
+    return 3 * short * side * long, short * side * side
 
 
-def _tiles(matrix: Tensor, tile: int) -> Iterator[Tensor]:
-    wide = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
-    if len(wide):
-        yield from wide.tensor_split(math.ceil(len(wide) / tile))
+def _jobs(stacks: Sequence[Tensor], tile: int) -> Iterator[list[Part]]:
+    """Yield each strip of a large matrix alone, and small matrices of one shape in batches."""
+    alike: dict[tuple[int, int, torch.dtype], list[Part]] = defaultdict(list)
+    for index, stack in enumerate(stacks):
+        if stack.numel():
+            rows, columns = stack.shape[-2:]
+            matrices = stack[None] if stack.ndim < 3 else stack
+            alike[rows, columns, stack.dtype].append((index, matrices))
+    for (rows, columns, _), parts in alike.items():
+        strips = math.ceil(min(rows, columns) / tile)
+        room = BATCH // (rows * columns)
+        count = min(room, sum(stack.shape[0] for _, stack in parts))
+        if count >= LEAST_BATCH and min(rows, columns) <= min(tile, products.BLOCK):
+            yield from _batches(parts, room)
+            continue
+        for index, stack in parts:
+            for matrix in _wide(stack):
+                yield from ([(index, strip)] for strip in matrix.tensor_split(strips))
 
 
-def _whiten(update: Tensor, shared: float, bf16: bool, each: Map) -> float:
-    """Whiten one strip with two passes over it, and return the square of its new length."""
-    gram = _gram(update, each)
-    square = float(gram.diagonal().sum(dtype=torch.float64))
-    if not SAFE[0] < square < SAFE[1]:  # its squares have overflowed or vanished
-        scale = float(update.abs().max())
-        limits = torch.finfo(update.dtype)
-        if not limits.tiny < scale < limits.max:
-            return scale * scale
-        square = _whiten(update.div_(scale), shared, bf16, each)
-        update.mul_(scale)
-        return square * scale * scale
-    if len(update) == 1:
+def _batches(parts: Sequence[Part], room: int) -> Iterator[list[Part]]:
+    """Divide stacks into batches of at most `room` matrices."""
+    batch: list[Part] = []
+    count = 0
+    for index, stack in parts:
+        for piece in stack.split(room) if stack.shape[0] > room else (stack,):
+            if count + piece.shape[0] > room:
+                yield batch
+                batch = []
+                count = 0
+            batch.append((index, piece))
+            count += piece.shape[0]
+    yield batch
+
+
+def _wide(stack: Tensor) -> Tensor:
+    return stack.mT if stack.shape[-2] > stack.shape[-1] else stack
+
+
+def _whiten_job(
+    job: Sequence[Part], shares: Sequence[float], products_for: Callable[[Tensor], Products]
+) -> list[tuple[int, float]]:
+    """Return the new square of each strip, with the index of its stack."""
+    index, first = job[0]
+    if first.ndim == 2:
+        share = torch.tensor(shares[index], dtype=torch.float64)
+        return [(index, float(_whiten(first, share, products_for)))]
+    pieces = [piece for _, piece in job]
+    counts = [piece.shape[0] for piece in pieces]
+    indices = [index for (index, _), count in zip(job, counts, strict=True) for _ in range(count)]
+    batch = torch.cat(pieces)
+    shared = torch.tensor([shares[index] for index in indices], dtype=torch.float64)
+    squares = _whiten(_wide(batch), shared, products_for)
+    torch.split_with_sizes_copy(batch, counts, out=pieces)
+    return list(zip(indices, squares.tolist(), strict=True))
+
+
+def _whiten(update: Tensor, shared: Tensor, products_for: Callable[[Tensor], Products]) -> Tensor:
+    """Whiten a strip or a batch, and return the square of each new length."""
+    multiply = products_for(update)
+    gram = multiply.gram()
+    square = _trace(gram)
+    is_safe = (square > SAFE[0]) & (square < SAFE[1])  # else squares have overflowed or vanished
+    if is_safe.all():
+        if update.shape[-2] == 1:
+            return square
+        transform, stretch = _transform(gram, square, shared, multiply)
+        multiply.apply(transform)
+        return square * stretch**2
+    if update.ndim == 3:
+        for index in (~is_safe).nonzero().flatten().tolist():
+            square[index] = _whiten(update[index], shared[index], products_for)
+        if len(others := update[is_safe]):
+            square[is_safe] = _whiten(others, shared[is_safe], products_for)
+            update[is_safe] = others
         return square
-    transform, stretch = _transform(gram, square, shared, each)
-    transform = transform.bfloat16() if bf16 else transform
-
-    def multiply(columns: Tensor) -> None:
-        given = columns.to(transform.dtype)
-        is_transposed = columns.stride(0) == 1  # a copy in another order would be slow
-        columns.copy_((given.T @ transform).T if is_transposed else transform @ given)
-
-    list(each(multiply, update.split(2 * BLOCK, dim=1)))
-    return square * stretch**2
+    scale = update.abs().max().double()
+    limits = torch.finfo(update.dtype)
+    if not limits.tiny < scale < limits.max:
+        return scale * scale
+    square = _whiten(update.div_(scale), shared, products_for)
+    update.mul_(scale)
+    return square * scale * scale
 
 
-def _transform(gram: Tensor, square: float, shared: float, each: Map) -> tuple[Tensor, float]:
+def _transform(
+    gram: Tensor, square: Tensor, shared: Tensor, multiply: Products
+) -> tuple[Tensor, Tensor]:
     """Return the symmetric matrix that whitens X, and the factor by which it lengthens X.
 
     Args:
         gram: the lower blocks of X·Xᵀ, which are overwritten.
         square: |X|².
     """
-    size = len(gram)
-    damping = DAMPING**2 / len(gram)
+    size = gram.shape[-1]
+    damping = DAMPING**2 / size
+    divisor = (damping * square).to(gram.dtype)[..., None, None]
 
-    def scale(columns: slice) -> float:
-        return _symmetric_square(gram[columns.start :, columns].div_(damping * square))
+    def scale(columns: slice) -> Tensor:
+        return _symmetric_square(gram[..., columns.start :, columns].div_(divisor))
 
-    largest = (
-        sum(each(scale, _blocks(size, BLOCK))) ** 0.25
-    )  # bounds X's singular values, in units of √λ
-    gram.diagonal().add_(1)
-    _factorize(gram, each, BLOCK)
-    inverse, inverse_square = _invert(gram, each)
+    # This bounds X's singular values, in units of √λ.
+    largest = sum(multiply.each(scale, blocks(size))) ** 0.25
+    _diagonal(gram).add_(1)
+    _factorize(gram, multiply)
+    inverse, inverse_square = _invert(gram, multiply)
     # For |X| = 1 and W = inverse·X, ⟨X, W⟩ and |W|² follow from traces, without a pass over X.
-    trace = float(inverse.diagonal().sum(dtype=torch.float64))
-    product = max(0.0, damping * (size - trace))
-    a, b = _factors(1 / (2 * largest), product, max(product**2, damping * (trace - inverse_square)))
-    stretch = 1 + shared * (min(1 / (a + b * product), MOST_STRETCH) - 1)
-    inverse.mul_(b * stretch).diagonal().add_(a * stretch)
+    trace = _trace(inverse)
+    product = (damping * (size - trace)).clamp(min=0)
+    weak_square = torch.maximum(product**2, damping * (trace - inverse_square))
+    a, b = _factors(1 / (2 * largest), product, weak_square)
+    stretch = 1 + shared * ((1 / (a + b * product)).clamp(max=MOST_STRETCH) - 1)
+    inverse.mul_((b * stretch).to(gram.dtype)[..., None, None])
+    _diagonal(inverse).add_((a * stretch).to(gram.dtype)[..., None])
     return inverse, stretch
 
 
-def _factors(ratio: float, product: float, square: float) -> tuple[float, float]:
+def _factors(ratio: Tensor, product: Tensor, square: Tensor) -> tuple[Tensor, Tensor]:
     """Return a and b with |a·X + b·W| = |X| = 1, given ⟨X, W⟩ and |W|² of the weak part W.
 
     a / b = `ratio` levels the strongest direction with the others. Where that needs b above
     `MOST_GAIN`, the update has low rank and W is mostly quantization noise, so b fades out.
     """
-    b = 1 / math.sqrt(ratio**2 + 2 * ratio * product + square)
-    if b > MOST_GAIN:
-        b = MOST_GAIN * (MOST_GAIN / b) ** 4
-    return math.sqrt(max(0.0, 1 - b**2 * (square - product**2))) - b * product, b
+    b = 1 / (ratio**2 + 2 * ratio * product + square).sqrt()
+    b = torch.where(b > MOST_GAIN, MOST_GAIN * (MOST_GAIN / b) ** 4, b)
+    return (1 - b**2 * (square - product**2)).clamp(min=0).sqrt() - b * product, b
 
 
-def _blocks(size: int, width: int) -> list[slice]:
-    return [slice(start, start + width) for start in range(0, size, width)]
+def _diagonal(matrix: Tensor) -> Tensor:
+    return matrix.diagonal(dim1=-2, dim2=-1)
 
 
-def _symmetric_square(lower: Tensor) -> float:
+def _trace(matrix: Tensor) -> Tensor:
+    return _diagonal(matrix).sum(-1, dtype=torch.float64)
+
+
+def _symmetric_square(lower: Tensor) -> Tensor:
     """Return what a block of columns, from the diagonal down, and its mirror image add to the sum
     of a symmetric matrix's squares."""
-    rows = lower.square().sum(1).double()
-    return float(rows.sum() + rows[BLOCK:].sum())
+    rows = lower.square().sum(-1).double()
+    return rows.sum(-1) + rows[..., products.BLOCK :].sum(-1)
 
 
-def _gram(matrix: Tensor, each: Map) -> Tensor:
-    """Return a matrix whose lower blocks are those of X·Xᵀ."""
-    size = len(matrix)
-    gram = large_empty(size * size, matrix.dtype).view(size, size)
-
-    def multiply(columns: slice) -> None:
-        gram[columns.start :, columns] = matrix[columns.start :] @ matrix[columns].T
-
-    list(each(multiply, _blocks(size, BLOCK)))
-    return gram
-
-
-def _factorize(matrix: Tensor, each: Map, width: int) -> None:
+def _factorize(matrix: Tensor, multiply: Products) -> None:
     """Replace the lower blocks by the Cholesky factor's, with the diagonal ones inverted.
 
-    So nearly all work here and in `_solve` is matrix products, which are faster than LAPACK's
+    So nearly all work here and in `_invert` is matrix products, which are faster than LAPACK's
     triangular routines.
     """
 
     def eliminate(rows: slice, columns: slice) -> None:
-        done = slice(columns.start)
-        block = matrix[rows, columns] - matrix[rows, done] @ matrix[columns, done].T
+        block = matrix[..., rows, columns]
+        if done := columns.start:
+            block = block - multiply.times(matrix[rows, :done], matrix[columns, :done].T)
         if rows == columns:
             factor = torch.linalg.cholesky(block)
-            identity = torch.eye(len(block), dtype=block.dtype)
-            matrix[rows, rows] = torch.linalg.solve_triangular(factor, identity, upper=False)
+            identity = torch.eye(block.shape[-1], dtype=block.dtype)
+            matrix[..., rows, rows] = torch.linalg.solve_triangular(factor, identity, upper=False)
         else:
-            matrix[rows, columns] = block @ matrix[columns, columns].T
+            matrix[rows, columns] = multiply.times(block, matrix[columns, columns].T)
 
-    blocks = _blocks(len(matrix), width)
-    for index, columns in enumerate(blocks):
-        for rows in ([columns], blocks[index + 1 :]):
-            list(each(eliminate, rows, [columns] * len(rows)))
+    all_blocks = blocks(matrix.shape[-1])
+    for index, columns in enumerate(all_blocks):
+        for rows in ([columns], all_blocks[index + 1 :]):
+            list(multiply.each(eliminate, rows, [columns] * len(rows)))
 
 
-def _invert(factor: Tensor, each: Map) -> tuple[Tensor, float]:
+def _invert(factor: Tensor, multiply: Products) -> tuple[Tensor, Tensor]:
     """Return (L·Lᵀ)⁻¹ and the sum of its squares, for L as `_factorize` leaves it."""
-    size = len(factor)
-    inverse = large_empty(size * size, factor.dtype).view(size, size)
+    inverse = empty_square(factor)
 
-    def solve(columns: slice) -> float:
+    def solve(columns: slice) -> Tensor:
         start = columns.start  # from the diagonal down, only the rest of the factor matters
-        identity = torch.eye(size - start, min(BLOCK, size - start), dtype=factor.dtype)
-        inverse[start:, columns] = lower = _solve(factor[start:, start:], identity, BLOCK)
-        inverse[columns, columns.stop :] = lower[BLOCK:].T
+        lower = _first_columns(factor[..., start:, start:], multiply)
+        inverse[..., start:, columns] = lower
+        inverse[..., columns, columns.stop :] = lower[..., products.BLOCK :, :].mT
         return _symmetric_square(lower)
 
-    return inverse, sum(each(solve, _blocks(size, BLOCK)))
+    return inverse, sum(multiply.each(solve, blocks(factor.shape[-1])))
 
 
-def _solve(factor: Tensor, given: Tensor, width: int) -> Tensor:
-    """Return (L·Lᵀ)⁻¹ · given, for L as `_factorize` leaves it."""
-    found = given.clone(memory_format=torch.contiguous_format)
-    blocks = _blocks(len(factor), width)
-    for rows in blocks:
-        left = found[rows].addmm_(factor[rows, : rows.start], found[: rows.start], alpha=-1)
-        found[rows] = factor[rows, rows] @ left
-    for rows in reversed(blocks):
-        left = found[rows].addmm_(factor[rows.stop :, rows].T, found[rows.stop :], alpha=-1)
-        found[rows] = factor[rows, rows].T @ left
+def _first_columns(factor: Tensor, multiply: Products) -> Tensor:
+    """Return the first block of columns of (L·Lᵀ)⁻¹, by forward and backward substitution."""
+    first, *others = blocks(factor.shape[-1])
+    found = torch.zeros_like(factor[..., first], memory_format=torch.contiguous_format)
+    found[..., first, :] = factor[..., first, first]
+    for rows in others:
+        multiply.subtract(found[rows], factor[rows, : rows.start], found[: rows.start])
+        found[rows] = multiply.times(factor[rows, rows], found[rows])
+    for rows in reversed([first, *others]):
+        if rows.stop < factor.shape[-1]:
+            multiply.subtract(found[rows], factor[rows.stop :, rows].T, found[rows.stop :])
+        found[..., rows, :] = multiply.times(factor[..., rows, rows].mT, found[..., rows, :])
     return found

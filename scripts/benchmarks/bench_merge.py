@@ -27,11 +27,12 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
-from dd_lightning.algorithm.whitening import has_bf16_products, operations
+from dd_lightning.algorithm.products import LEAST_INT8_ROWS, has_int8_products
+from dd_lightning.algorithm.whitening import operations
 from dd_lightning.learner.values import ModelValues
 from dd_lightning.protocol.actions import Merge, SendFragment
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.defaults.merge_choice import LEAST_BF16_TILE, Choice
+from dd_lightning.protocol.defaults.merge_choice import Choice
 from dd_lightning.protocol.defaults.merge_cost import STRIPS, MergeCost
 from dd_lightning.protocol.layout import Layout, build_layout
 from dd_lightning.protocol.messages import Contribution, ContributionHeader, Fragment, TensorInfo
@@ -220,7 +221,7 @@ def bench_billion(learners: int, threads: int, fragments: int, all_strips: Seque
     """Print the seconds for one merge of every fragment, beside bare products and a copy."""
     config = SyncerConfig.load({"learners": learners, "merge_threads": 1})
     layout = build_layout(llama_1b(), config.algorithm)
-    cost = MergeCost.of_layout(config, layout)
+    cost = MergeCost.of_run(config, layout)
     count = layout.num_fragments
     square = torch.randn(2048, 2048)
     rates = []
@@ -233,20 +234,22 @@ def bench_billion(learners: int, threads: int, fragments: int, all_strips: Seque
         side.merge("rda_rows")  # loads the kernels, and touches the momentum's memory
         for strips, n in times:
             tile = cost.tile(strips or 1)
-            choice = Choice(strips, tile, has_bf16_products() and tile >= LEAST_BF16_TILE)
+            choice = Choice(strips, tile, LEAST_INT8_ROWS if has_int8_products() else 0)
             times[strips, n] += merge_times(side, choice, n)
             rates.append(2 * len(square) ** 3 / cpu_seconds(lambda: square @ square, 1))
         del side
     rate = max(rates)
     copy_s = plain_costs(1 << 25)[1] * 4 * sum(layout.elements()) / GB
     print(
-        f"1.1B parameters, {learners} learners, int4, bf16 products: {has_bf16_products()}; "
+        f"1.1B parameters, {learners} learners, int4, int8 products: {has_int8_products()}; "
         f"measured on {share:.0%} of the model\n"
         f"bare float32 products: {rate / 1e9:.0f} GFLOP/s; a copy of the model: {copy_s:.2f} s"
     )
     for (strips, n), both in times.items():
         shapes = cost.matrices.items() if strips else ()
-        work = count * sum(many * operations(*shape, cost.tile(strips)) for shape, many in shapes)
+        work = count * sum(
+            many * sum(operations(*shape, cost.tile(strips))) for shape, many in shapes
+        )
         print(
             f"{cost.describe(strips)}, threads={n}: {both[0] / share:.1f} CPU s (bare products "
             f"{work / rate:.1f}, expected {count * cost.seconds(learners, strips):.1f})"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from dd_lightning.algorithm import whitening
+from dd_lightning.algorithm import products, whitening
 from dd_lightning.algorithm.codecs import Int4Codec
 from dd_lightning.algorithm.merge import (
     Adaptive,
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.unit
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
     torch.manual_seed(0)
-    monkeypatch.setattr(whitening, "BLOCK", 16)
+    monkeypatch.setattr(products, "BLOCK", 16)
     monkeypatch.setattr(whitening, "LEAST_FOR_THREADS", 0)
 
 
@@ -60,7 +60,7 @@ def test_singular_vectors_and_length_stay_and_the_values_level(shape, scale):
 
 
 def test_both_arithmetics_agree_over_several_blocks(monkeypatch):
-    monkeypatch.setattr(whitening, "BLOCK", 256)
+    monkeypatch.setattr(products, "BLOCK", 256)
     move = torch.randn(600, 530)
     torch.testing.assert_close(
         merged("w", [move, move], Whitened()), whitened(move), atol=1e-4, rtol=0
@@ -76,7 +76,7 @@ def test_a_wide_matrix_is_whitened_in_strips():
     matrix = uneven(40, 70)
     strips = torch.cat([whitened(one) for one in matrix.split(20)])
     torch.testing.assert_close(whitened(matrix, tile=32), strips)
-    assert whitening.operations(40, 70, 32) == 2 * whitening.operations(70, 20)
+    assert sum(whitening.operations(40, 70, 32)) == 2 * sum(whitening.operations(70, 20))
 
 
 def test_what_nobody_moved_stays_zero():
@@ -172,7 +172,59 @@ def test_bf16_products_err_far_less_than_int4(shape):
 
 
 def test_a_few_huge_rows_do_not_break_the_inverse(monkeypatch):
-    monkeypatch.setattr(whitening, "BLOCK", 128)
+    monkeypatch.setattr(products, "BLOCK", 128)
     matrix = torch.randn(500, 600)
     matrix[:2] = 1e4 * matrix[0]
     assert (whitened(matrix) - matrix).norm() < 1e-3 * matrix.norm()
+
+
+def spoilt(kind, rows, columns):
+    matrix = uneven(rows, columns)
+    if kind == "rank one":
+        return matrix[:, :1] * matrix[:1]
+    if kind == "heavy tails":
+        return matrix * torch.randn(rows, columns).mul(0.7).exp()
+    if kind == "large rows and columns":
+        matrix[:3] *= 30
+        matrix[:, -5:] *= 30
+    if kind == "zeros":
+        matrix[::3], matrix[:, ::4] = 0, 0
+    return matrix * {"tiny": 1e-30, "huge": 1e30}.get(kind, 1)
+
+
+@pytest.mark.parametrize("shape", [(97, 200), (200, 97), (128, 128)])
+@pytest.mark.parametrize(
+    "kind", ["usual", "rank one", "heavy tails", "large rows and columns", "zeros", "tiny", "huge"]
+)
+def test_int8_products_err_far_less_than_int4(kind, shape):
+    matrix = spoilt(kind, *shape)
+    found, exact = whitened(matrix, int8_rows=2).double(), whitened(matrix).double()
+    assert 0 < (found - exact).norm() < 0.045 * exact.norm()  # a cosine of 0.999
+    assert not found[exact == 0].any()
+    assert torch.equal(found.float(), whitened(matrix, int8_rows=2, threads=3))
+
+
+def test_narrow_or_very_long_strips_keep_float32(monkeypatch):
+    matrix = uneven(40, 70)
+    assert torch.equal(whitened(matrix, int8_rows=41), whitened(matrix))
+    monkeypatch.setattr(products, "MOST_INT8_COLUMNS", 69)
+    assert torch.equal(whitened(matrix, int8_rows=2), whitened(matrix))
+
+
+@pytest.mark.parametrize("threads", [1, 3])
+@pytest.mark.parametrize("shape", [(12, 30), (30, 12), (1, 30)])
+def test_a_batch_of_small_matrices_is_whitened_like_each_alone(monkeypatch, shape, threads):
+    monkeypatch.setattr(whitening, "BATCH", 9 * shape[0] * shape[1])
+    stacks = [torch.randn(count, *shape) for count in (1, 1, 20, 3, 1)] + [torch.randn(9, 11)]
+    for index, scale in enumerate([0, 1e-30, 1e30]):
+        stacks[2][4 * index] *= scale
+    shares = [0.0, 1.0, 0.5, 0.0, 0.2, 0.0]
+    expected = [
+        torch.stack([whitened(one, shared=[share]) for one in stack.view(-1, *stack.shape[-2:])])
+        for stack, share in zip(stacks, shares, strict=True)
+    ]
+    squares = whitening.whiten(stacks, threads=threads, shared=shares)
+    for stack, square, alone in zip(stacks, squares, expected, strict=True):
+        scale = alone.abs().amax((1, 2), keepdim=True).clamp(min=1e-37)
+        torch.testing.assert_close(stack / scale, alone / scale, atol=1e-4, rtol=0)
+        assert square == pytest.approx(float(alone.double().square().sum()), rel=1e-4)

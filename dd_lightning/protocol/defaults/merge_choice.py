@@ -15,14 +15,13 @@ from statistics import median
 
 from dd_lightning.algorithm.checks import MERGE_RULES, resolve
 from dd_lightning.algorithm.merge import Average, MergeRule, WhitenedAverage
-from dd_lightning.algorithm.whitening import has_bf16_products
+from dd_lightning.algorithm.products import LEAST_INT8_ROWS, has_int8_products
 from dd_lightning.protocol.actions import Merge, MergeResult
 from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults.merge_cost import STRIPS, MergeCost
 from dd_lightning.protocol.members import median_step
 from dd_lightning.protocol.run_state import RunState
 
-LEAST_BF16_TILE = 256  # narrower strips cost little, and are computed alike on every CPU
 LEAST_MERGES = 3  # that are judged together, so that a single slow one decides nothing
 SPARE = 1.25  # wider strips must fit even if they take so many times as long as expected
 MOST_PATIENCE = 64  # cycles that wider strips must have fitted for
@@ -33,31 +32,36 @@ ALIKE_CYCLES = 8
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The choice for one merge. Its text is such as "average strips=2 tile=1024 bf16=0".
+    """The choice for one merge. Its text is such as "average strips=2 tile=1024 int8=256".
 
     Args:
         strips: into how many strips the widest matrix is cut; 0: nothing is whitened.
         tile: the most rows of a strip.
+        int8_rows: strips of at least so many rows are multiplied in 8 bits; at 0, none are.
+        bf16: only event logs up to format 7 have this in its place.
     """
 
     strips: int
     tile: int
-    bf16: bool
+    int8_rows: int = 0
+    bf16: bool = False
 
     def __str__(self) -> str:
-        return f"average strips={self.strips} tile={self.tile} bf16={self.bf16:d}"
+        return f"average strips={self.strips} tile={self.tile} int8={self.int8_rows}"
 
     @classmethod
     def parse(cls, rule: str) -> Choice | None:
         """Return the choice in a merge's `rule`, or None if that is the plain name of a rule."""
-        found = re.fullmatch(r"average strips=(\d+) tile=(\d+) bf16=([01])", rule)
-        return found and cls(int(found[1]), int(found[2]), found[3] == "1")
+        found = re.fullmatch(r"average strips=(\d+) tile=(\d+) (?:int8=(\d+)|bf16=([01]))", rule)
+        return found and cls(int(found[1]), int(found[2]), int(found[3] or 0), found[4] == "1")
 
 
 def rule_of(merge: Merge) -> MergeRule:
     """Return the rule that a merge names."""
     if choice := Choice.parse(merge.rule):
-        return WhitenedAverage(choice.tile, choice.bf16) if choice.strips else Average()
+        if not choice.strips:
+            return Average()
+        return WhitenedAverage(choice.tile, choice.bf16, int8_rows=choice.int8_rows)
     named: MergeRule = resolve("merge", merge.rule, MERGE_RULES)
     return named
 
@@ -93,8 +97,8 @@ class MergeChoice:
             self._take(self._cost.strips(*self._load), self._cost)
         strips = (self._strips or 0) if self._uses_adam else 0
         tile = self._own_cost.tile(strips or 1)
-        bf16 = strips > 0 and tile >= LEAST_BF16_TILE and has_bf16_products()
-        return str(Choice(strips, tile, bf16))
+        uses_int8 = strips > 0 and tile >= LEAST_INT8_ROWS and has_int8_products()
+        return str(Choice(strips, tile, LEAST_INT8_ROWS if uses_int8 else 0))
 
     def merged(self, merge: Merge, result: MergeResult) -> None:
         """Learn from a finished merge. Only a merge of several contributions tells anything."""

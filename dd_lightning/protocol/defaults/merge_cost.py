@@ -1,8 +1,8 @@
 """A model of the time that a merge takes, and how much whitening fits between two steps.
 
 The syncer, `estimate` and the simulator share it. Its constants are from
-scripts/benchmarks/bench_merge.py on a core with AVX2. A real syncer corrects them by what it
-measures.
+scripts/benchmarks/bench_merge.py on a core with AVX2, and those of 8-bit products from a core of
+AMD's Zen 5. A real syncer corrects them by what it measures.
 """
 
 from __future__ import annotations
@@ -10,19 +10,22 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from dd_lightning.algorithm.products import LEAST_INT8_ROWS, has_int8_products
 from dd_lightning.algorithm.structure import fused_matrix_shape
 from dd_lightning.algorithm.whitening import TILE, operations
 from dd_lightning.protocol.config import AUTO, SyncerConfig
 from dd_lightning.protocol.layout import Layout
 
-OPERATIONS_PER_S = 55e9
+# Of whitening: operations a second in its large products and in its inverse, and the CPU seconds
+# for a GB that its passes over memory take.
+FLOAT32_SPEED = (55e9, 55e9, 0.8)
+INT8_SPEED = (500e9, 120e9, 2.0)
 # CPU seconds for a GB of float32.
 CONTRIBUTION_S = {"none": 0.65, "bf16": 0.55, "int8": 0.3}  # for each contribution, by codec
 FEW_BITS_S = 0.25  # the same under every other codec
 OUTER_STEP_S = 0.9  # once in a merge, with the new version's bytes
-WHITENING_S = 0.8  # the passes over memory, beside the products
 TENSOR_S = 0.0017  # on one thread, for each tensor of at least `TENSOR_BYTES`
 TENSOR_BYTES = 1.3e5
 LEAST_S = 0.001  # of any merge
@@ -44,6 +47,7 @@ class MergeCost:
         elements, tensors: how many an average fragment has.
         matrices: how many of each shape are whitened in an average fragment.
         slowdown: how many times as long as the constants say this machine takes.
+        has_int8: whether the CPU has AVX-512 VNNI. Plans and requests assume that it has.
     """
 
     config: SyncerConfig
@@ -52,6 +56,7 @@ class MergeCost:
     tensors: float
     matrices: Mapping[tuple[int, int], float]
     slowdown: float = 1.0
+    has_int8: bool = True
 
     @classmethod
     def of_layout(cls, config: SyncerConfig, layout: Layout, syncers: int = 1) -> MergeCost:
@@ -83,10 +88,10 @@ class MergeCost:
 
     @classmethod
     def of_run(cls, config: SyncerConfig, layout: Layout) -> MergeCost:
-        """Return the cost for a run's own model, or for the one that it stands in for."""
+        """Return the cost for a run's own model on this CPU, or for the one it stands in for."""
         syncers = config.part[1]
         if config.stands_for is None:
-            return cls.of_layout(config, layout, syncers)
+            return replace(cls.of_layout(config, layout, syncers), has_int8=has_int8_products())
         return cls.of_size(config, config.stands_for, syncers, layout.num_fragments)
 
     def tile(self, strips: int) -> int:
@@ -99,10 +104,15 @@ class MergeCost:
         if not strips:
             return 0.0
         tile = self.tile(strips)
-        matrices = self.matrices.items()
-        work = sum(count * operations(*shape, tile) for shape, count in matrices)
-        gigabytes = sum(count * math.prod(shape) for shape, count in matrices) * 4 / 1e9
-        return self.slowdown * (work / OPERATIONS_PER_S + gigabytes * WHITENING_S)
+        seconds = 0.0
+        for shape, count in self.matrices.items():
+            rows = min(shape) / math.ceil(min(shape) / tile)
+            uses_int8 = self.has_int8 and rows >= LEAST_INT8_ROWS
+            large_per_s, inverse_per_s, gigabyte_s = INT8_SPEED if uses_int8 else FLOAT32_SPEED
+            large, inverse = operations(*shape, tile)
+            passes_s = gigabyte_s * math.prod(shape) * 4 / 1e9
+            seconds += count * (large / large_per_s + inverse / inverse_per_s + passes_s)
+        return self.slowdown * seconds
 
     def summing_s(self, contributions: int) -> float:
         """Return the CPU seconds of all other work that threads share."""

@@ -96,18 +96,25 @@ def test_a_small_model_is_whitened_on_a_busy_machine():
 
 
 def test_a_stand_in_takes_as_many_strips_as_the_large_model():
-    core = started(threads=6, stands_for=10**8, tensors=SMALL)
+    core = started(threads=2, stands_for=10**8, tensors=SMALL)
     large = MergeCost.of_size(core.config, 10**8).strips(1, 1.0)
     assert large > 1 and set(strips_of(core, [1] * 9)) == {large}
     assert rule_of(next_merge(core)).tile == 64 // large
 
 
-@pytest.mark.parametrize(("tensors", "bf16"), [(LARGE, True), (SMALL, False)])
-def test_a_replay_takes_bf16_from_the_tape_and_not_from_its_cpu(monkeypatch, tensors, bf16):
-    monkeypatch.setattr(merge_choice, "has_bf16_products", lambda: True)
+@pytest.mark.parametrize(("tensors", "int8"), [(LARGE, True), (SMALL, False)])
+def test_a_replay_takes_int8_from_the_tape_and_not_from_its_cpu(monkeypatch, tensors, int8):
+    monkeypatch.setattr(merge_choice, "has_int8_products", lambda: True)
     merge = next_merge(started(threads=8, tensors=tensors))
-    monkeypatch.setattr(merge_choice, "has_bf16_products", lambda: False)
-    assert rule_of(merge).bf16 == bf16
+    monkeypatch.setattr(merge_choice, "has_int8_products", lambda: False)
+    assert bool(rule_of(merge).int8_rows) == int8
+
+
+@pytest.mark.parametrize("bf16", [False, True])
+def test_a_replay_follows_the_bf16_of_an_older_tape(bf16):
+    merge = next_merge(started(tensors=SMALL))
+    rule = rule_of(replace(merge, rule=f"average strips=2 tile=512 bf16={bf16:d}"))
+    assert (rule.tile, rule.bf16, rule.int8_rows) == (512, bf16, 0)
 
 
 @pytest.mark.parametrize(("cosine", "merges", "notes"), [(0.9, 60, 1), (0.9, 12, 0), (0.5, 60, 0)])
