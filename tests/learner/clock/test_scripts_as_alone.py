@@ -186,7 +186,7 @@ def test_the_run_names_steps_that_learners_end_without(play):
 
 
 @pytest.mark.slow
-def test_a_rollback_to_a_step_not_reached_or_to_damaged_weights_changes_nothing(play, capsys):
+def test_a_rollback_refuses_a_step_not_reached_and_never_takes_damaged_weights(play, capsys):
     run = play(Script("plain"), SLOW).folder / "run"
     history, target = read_history(run / "syncer"), sound_checkpoint(run / "syncer", 30)
     assert main(["rollback", str(run), "--to-step", "4000"]) == 2
@@ -194,6 +194,10 @@ def test_a_rollback_to_a_step_not_reached_or_to_damaged_weights_changes_nothing(
     with zipfile.ZipFile(target) as archive:
         tensor = archive.read(next(one for one in archive.namelist() if one.endswith("/data/0")))
     target.write_bytes(target.read_bytes().replace(tensor, tensor[::-1], 1))
-    assert main(["rollback", str(run), "--to-step", "30"]) == 2
+    assert main(["rollback", str(run), "--to-checkpoint", target.name]) == 2
     assert "is damaged" in capsys.readouterr().err
     assert read_history(run / "syncer") == history
+    assert main(["rollback", str(run), "--to-step", "30"]) == 0
+    damaged = next(info.step for info in history if info.file == target.name)
+    before = max(info.step for info in history if info.step < damaged)
+    assert read_history(run / "syncer")[0].step == before
