@@ -298,7 +298,8 @@ def run_status(
         "epoch": run.epoch,
         "run_clock": run.clock.value,
         "progress": run.progress,
-        "max_steps": run.max_steps,
+        # a script's second training may be longer than the length that the run knows
+        "max_steps": run.max_steps if run.progress <= (run.max_steps or 0) else None,
         "budget_tokens": run.config.budget_tokens,
         "step_s": run.step_s,
         "state": state,
