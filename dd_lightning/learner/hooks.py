@@ -474,7 +474,7 @@ class LearnerHooks(Strategy):
         for config in trainer.lr_scheduler_configs:
             if has_negative_length(config.scheduler):
                 learner._warn(NEGATIVE_LENGTH.format(name=type(config.scheduler).__name__))
-        if self._loops.clock.is_over or learner.session.finish_reason:  # type: ignore[union-attr]
+        if learner.session.finish_reason and not self._loops.clock.is_over:  # type: ignore[union-attr]
             self._loops.end()
         elif self._loops.clock.misses_an_epoch and learner.has_checkpoint:
             self._start()  # so that the epochs which it passes through see the global weights
@@ -602,6 +602,8 @@ class LearnerHooks(Strategy):
         if self.is_idle:
             if self._joined.counter is None and self._loops.clock.misses_an_epoch:
                 self._joined.show_global_weights()
+            elif self._joined.has_finished:  # no step will come that finds the script's averages
+                self._joined._copies.look()
         elif not (self._automatic or (self._is_last_step and self._joined.holds_other_weights())):
             self._boundary()
 

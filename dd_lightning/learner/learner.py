@@ -927,6 +927,7 @@ class Learner(Pacing):
             hook.remove()
         self.data.close()
         self.loop_notes = dict
+        self.shown_position = None
         if self.counter is not None:
             self.counter.close()
         if self._rates is not None:

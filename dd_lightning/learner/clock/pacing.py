@@ -68,6 +68,7 @@ class Pacing:
         self.loop_notes: Callable[[], dict[str, Any]] = (
             dict  # that a framework has for a checkpoint
         )
+        self.shown_position: Callable[[], int] | None = None  # of a Trainer, if rates go by that
         self._rates: StepRates | None = None  # from `start` on
         # Optimizer options as the script gave them, to see if a checkpoint has undone a change.
         self._given: dict[str, list[float]] = {}
@@ -237,6 +238,8 @@ class Pacing:
         """Return the steps that the loop has made, and the position of its schedulers."""
         # after the end a scheduler stays at its last step: some refuse to go beyond it
         position = self._joined.steps - 1 if self.has_finished else self._joined.steps
+        if self.shown_position is not None and not self.has_finished:
+            position = self.shown_position()
         return self.own_steps + self._idle_steps, position
 
     def _reset_after_reload(self) -> None:

@@ -16,7 +16,7 @@ from transformers import Trainer, TrainerCallback
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.adapter import Adapter
-from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
+from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, is_of_another
 from dd_lightning.learner.checks.foreign_weights import DEEPSPEED
 from dd_lightning.learner.counting import batch_of
 from dd_lightning.learner.data.dividing import for_training
@@ -65,17 +65,13 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self._makes_loader = False  # for training
         self._exit: Terminated | None = None  # after SIGTERM, until the Trainer has saved
         self._hook: RemovableHandle | None = None
-        self._clock = StateClock()
+        self._clock: StateClock | None = None  # from `on_train_begin` on
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for a copy, such as a loader's spawned worker gets with the Trainer."""
         if self._learner is None:
             return dict(vars(self))
-        return vars(self) | {
-            "options": self.options.for_copies(),
-            "_hook": None,
-            "_clock": StateClock(),
-        }
+        return vars(self) | {"options": self.options.for_copies(), "_hook": None, "_clock": None}
 
     @property
     def learner(self) -> Learner:
@@ -178,16 +174,10 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         learner.reseed(parts["train_dataloader"])
         if state.global_step:
             self._choose_who_skips(args, parts["train_dataloader"])
-        trainer = locals_of_caller(Trainer).get("self")
-        learner.data_report.hold_out(getattr(trainer, "eval_dataset", None))
-        handler = getattr(trainer, "callback_handler", None)
-        learner.adapter.companions = [
-            model,
-            *getattr(handler, "callbacks", ()),
-            *filter(None, [trainer]),
-        ]
-        self._clock = StateClock()
-        self._clock.begin(args, state, parts["train_dataloader"], handler, learner.read_position())
+        trainer = locals_of_caller(Trainer)["self"]
+        learner.data_report.hold_out(trainer.eval_dataset)
+        learner.adapter.companions = [model, *trainer.callback_handler.callbacks, trainer]
+        self._clock = StateClock(trainer, learner, parts["train_dataloader"])
         if self.options.start_weights == "global":
             learner.show_global_weights()
         self._stop_watching()
@@ -195,13 +185,16 @@ class DecoupledDiLoCoCallback(TrainerCallback):
     def _choose_who_skips(self, args: Any, loader: Any) -> None:
         """Let a resumed Trainer find its place in the data by its step, wherever that is right.
 
-        It is not if the data is dealt, or if its step or its data has been moved.
+        It is not if the data is dealt, if the step is another learner's, or if its step or its data
+        has been moved.
         """
         position = self.learner.data_position
+        restored = self.learner.restored
         reading = reading_of(loader)
         is_moved = (
             position.loader.was_moved
-            or self.learner.restored.get("start_step", 0) != self.learner.start_step
+            or restored.get("start_step", 0) != self.learner.start_step
+            or is_of_another(restored, self.options.identity.learner)
         )
         if is_moved or (reading is not None and reading.draws):
             args.ignore_data_skip = True
@@ -216,8 +209,6 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             learner.finish()
             learner.rates.is_idle = True
             return
-        learner.resume()
-        self._clock.pass_epochs(args, state, skipped=self)
         self._stop_watching()
         self._hook = model.register_forward_pre_hook(UncopiedHook(self._count), with_kwargs=True)
 
@@ -230,15 +221,16 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         """Run the step boundary, and move `global_step` toward the run's."""
         self._stop_watching()
         learner = self.learner
-        if not learner.has_finished:
+        if self._clock is not None and not learner.has_finished:
             made = learner.own_steps
             learner.boundary()
-            self._clock.after_step(state, learner.read_position(), learner.own_steps > made)
+            self._clock.after_step(learner.own_steps > made)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Stop when the run ends, and keep the learner's state ready for a checkpoint."""
         learner = self.learner
-        self._clock.end_step(state, control)
+        if self._clock is not None and self._clock.is_repeated:
+            control.should_log = control.should_evaluate = control.should_save = False
         own = learner.position() | {"seed": torch.initial_seed()}
         state.stateful_callbacks[CHECKPOINT_KEY] = own
         if not learner.done and Adapter.must_exit(learner.adapter):
@@ -256,8 +248,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self._before_evaluation(state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        """Count the epoch. An evaluation or a save may follow."""
-        self._clock.end_epoch(state)
+        """An evaluation or a save may follow."""
         self._before_evaluation(state, control)
 
     def _before_evaluation(self, state: Any, control: Any) -> None:

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-import copy
+import functools
 import math
 import sys
 from collections.abc import Callable
 from typing import Any
 
-from transformers import Trainer, TrainerControl
+from transformers import EarlyStoppingCallback, TrainerControl
 
-from dd_lightning.learner.clock.landing import landing, with_tens
+from dd_lightning.learner.clock.landing import NEAR, landing, with_tens
+from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loaders import length_of
-from dd_lightning.learner.wrappers import locals_of_caller
+from dd_lightning.learner.loops.trainer_idle import is_ours
+from dd_lightning.learner.loops.trainer_return import Phase
+from dd_lightning.learner.wrappers import copy_with
 
 # The Trainer divides its sums of losses by the steps since these. Older versions lack the second.
 ORIGINS = ("_globalstep_last_logged", "_initial_global_step")
@@ -24,72 +27,148 @@ def without_last_epoch(count: Callable[..., tuple[Any, ...]], *args: Any, **kwar
 
 
 class StateClock:
-    """Moves a `TrainerState`. The Trainer's loop only provides the batches."""
+    """Moves a `TrainerState`. The Trainer's loop only provides the batches.
 
-    def __init__(self) -> None:
-        self._trainer: Any = None
-        self._handler: Any = None  # of the Trainer's callbacks
-        self._steps = 0  # in an epoch; 0 if the data has no length
+    It passes on the Trainer's events until the training ends, so all callbacks see the run's
+    counters, whatever their order.
+    """
+
+    def __init__(self, trainer: Any, learner: Learner, loader: Any) -> None:
+        self._trainer = trainer
+        self._learner = learner
+        self._state = state = trainer.state
+        # in an epoch; 0 if the data has no length
+        self._steps = math.ceil(length_of(loader) / trainer.args.gradient_accumulation_steps)
         self._epoch = 0  # the one whose end the callbacks hear of next
+        self._is_in_epoch = False  # they have heard of its beginning
         self._dropped = 0  # steps that only the Trainer has counted, as after an overflow
-        self._is_repeated = False
-
-    def begin(self, args: Any, state: Any, loader: Any, handler: Any, position: int) -> None:
-        """Put a Trainer that has just joined at the run's step."""
-        self._trainer = locals_of_caller(Trainer).get("self")
-        self._handler = handler
-        self._steps = math.ceil(length_of(loader) / args.gradient_accumulation_steps)
+        self._beginning: Phase | None = None
+        self._is_placed = False
+        self.is_repeated = False
         if self._steps:
             self._epoch = state.global_step // self._steps
             state.num_train_epochs = math.ceil(state.max_steps / self._steps)
-        self._move(state, min(position, state.max_steps - 1) - state.global_step)
+        trainer.callback_handler.call_event = self._pass_on
+        if "log" not in vars(trainer):
+            trainer.log = functools.partial(_log_at_rising_steps, trainer)
+        learner.shown_position = lambda: state.global_step - self._dropped
 
-    def pass_epochs(self, args: Any, state: Any, skipped: Any) -> None:
-        """Before a step, tell the callbacks of the epochs that were missed, in order."""
-        if not self._steps or self._handler is None:
-            return
-        handler = copy.copy(self._handler)
-        handler.callbacks = [callback for callback in handler.callbacks if callback is not skipped]
-        step = state.global_step
-        if self._epoch > step // self._steps + 1:  # a rollback
-            self._epoch = step // self._steps - 1
-        while self._epoch < step // self._steps:
-            self._epoch += 1
-            state.epoch = float(self._epoch)
-            control = handler.on_epoch_end(args, state, TrainerControl())
-            handler.on_epoch_begin(args, state, control)
-        state.epoch = step / self._steps
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_beginning": None}
 
-    def after_step(self, state: Any, position: int, has_stepped: bool) -> None:
-        """Move `global_step`, which the Trainer is about to raise by one."""
-        self._dropped += not has_stepped
-        step = state.global_step
-        lag = min(position + self._dropped, state.max_steps) - step - 1
-        self._is_repeated = lag < 0
-        if lag > 0 and position < state.max_steps:
-            every = (state.logging_steps, state.eval_steps, state.save_steps, self._steps)
-            lag = landing(
-                lag, [*with_tens(step + 1), *((step, int(steps or 0)) for steps in every)]
-            )
-            lag -= lag % 2  # so a script that alternates keeps its turns
-        self._move(state, lag)
+    @property
+    def _lag(self) -> int:
+        """By how many steps `global_step` is behind the run, which waits at its last step."""
+        position = self._learner.read_position() + self._dropped
+        return int(min(position, self._state.max_steps - 1) - self._state.global_step)
 
-    def end_step(self, state: Any, control: Any) -> None:
-        """Set `epoch`, and end the loop's pass if the run's epoch is over."""
-        if self._is_repeated:
-            control.should_log = control.should_evaluate = control.should_save = False
-        if self._steps:
+    def _pass_on(self, event: str, args: Any, state: Any, control: Any, **parts: Any) -> Any:
+        """Stands for the handler's `call_event`. A pass may end before the run's epoch does."""
+        handler = self._trainer.callback_handler
+        if event == "on_epoch_begin":
+            if self._is_in_epoch:
+                return control
+            self._is_in_epoch = True
+            if self._beginning is None:
+                self._beginning = Phase(handler.model, filter(_is_taken_back, handler.callbacks))
+        elif event == "on_step_begin":
+            self._before_step()
+        elif event == "on_step_end" and self._steps:
             state.epoch = state.global_step / self._steps
             control.should_epoch_stop |= state.epoch >= self._epoch + 1
+        elif event == "on_epoch_end":
+            if self._steps and not (control.should_epoch_stop or control.should_training_stop):
+                return control
+            self._is_in_epoch = False
+            self._epoch = int(state.epoch or 0)
+        elif event == "on_train_end":
+            del handler.call_event
+        return type(handler).call_event(handler, event, args, state, control, **parts)
 
-    def end_epoch(self, state: Any) -> None:
-        """The loop's pass has ended. In a fast learner, that is before the run's epoch does."""
+    def _before_step(self) -> None:
+        """Go to the step that is made next."""
+        state = self._state
+        self._learner.resume()
+        if self._lag < -NEAR:
+            self._go_back()
+        lag = self._lag
+        if self._is_placed and not self._learner.is_done_at(self._learner.read_position()):
+            step = state.global_step
+            every = (state.logging_steps, state.eval_steps, state.save_steps, self._steps)
+            intervals = [*with_tens(step), *((step, int(steps or 0)) for steps in every)]
+            lag = landing(max(0, lag), intervals)
+            lag -= lag % 2  # so a script that alternates keeps its turns
+        self._is_placed = True
+        self._go_to(state.global_step + lag)
+
+    def after_step(self, has_stepped: bool) -> None:
+        """Take back a step that the run has not made, or go to the last if the run has ended.
+
+        The Trainer is about to raise `global_step` by one.
+        """
+        state = self._state
+        self._dropped += not has_stepped
+        position = self._learner.read_position()
+        self.is_repeated = position + self._dropped <= state.global_step
+        if self.is_repeated:
+            self._move(-1)
+        elif position >= state.max_steps:
+            self._go_to(state.max_steps - 1)
+
+    def _go_to(self, step: int) -> None:
+        """Tell the callbacks of the epochs on the way, in order and on the global weights."""
+        state = self._state
+        while self._steps and self._epoch < step // self._steps:
+            self._learner.start()
+            self._epoch += 1
+            self._move(self._epoch * self._steps - state.global_step)
+            state.epoch = float(self._epoch)
+            self._call("on_epoch_end")
+            self._call("on_epoch_begin")
+        self._move(step - state.global_step)
         if self._steps:
-            self._epoch = min(self._epoch, state.global_step // self._steps) + 1
+            state.epoch = step / self._steps
 
-    def _move(self, state: Any, steps: int) -> None:
+    def _go_back(self) -> None:
+        """Begin the first epoch again, and forget a best score that the rollback has undone."""
+        state = self._state
+        assert self._beginning is not None  # an epoch has begun
+        self._beginning.restore()
+        if (state.best_global_step or 0) > self._learner.read_position():
+            state.best_metric = state.best_global_step = state.best_model_checkpoint = None
+        self._move(-state.global_step)
+        self._epoch = self._dropped = state.epoch = 0
+        self._is_placed = False
+        self._call("on_epoch_begin")
+
+    def _call(self, event: str) -> None:
+        """Call the script's callbacks. What they ask for, such as a save, is not done."""
+        handler = self._trainer.callback_handler
+        callbacks = [callback for callback in handler.callbacks if not is_ours(callback)]
+        handler = copy_with(handler, callbacks=callbacks)
+        type(handler).call_event(handler, event, self._trainer.args, self._state, TrainerControl())
+
+    def _move(self, steps: int) -> None:
         """Move `global_step`, so that the Trainer's means stay those of the steps that it makes."""
-        state.global_step += steps
+        self._state.global_step += steps
         for name in ORIGINS:
             if hasattr(self._trainer, name):
                 setattr(self._trainer, name, getattr(self._trainer, name) + steps)
+
+
+def _is_taken_back(callback: Any) -> bool:
+    """Return False for our callbacks, and for the library's loggers and progress bars."""
+    is_of_library = type(callback).__module__.startswith("transformers.")
+    return isinstance(callback, EarlyStoppingCallback) or not (is_of_library or is_ours(callback))
+
+
+def _log_at_rising_steps(trainer: Any, *args: Any, **kwargs: Any) -> None:
+    """Log what follows a rollback right after the last entry, since loggers drop falling steps."""
+    state = trainer.state
+    step = state.global_step
+    last = state.log_history[-1].get("step", 0) if state.log_history else 0
+    state.global_step = step if step >= last else last + 1
+    try:
+        type(trainer).log(trainer, *args, **kwargs)
+    finally:
+        state.global_step = step

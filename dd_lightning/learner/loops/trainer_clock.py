@@ -164,6 +164,8 @@ class TrainerClock:
             return Plan(0)
         batches = self._batches if self._steps_in_epoch() else 0  # else the next epoch's
         most = min(self._steps_in_epoch(batches), self._steps_to_limit()) - 1
+        if most > 0 and self._is_in_last_interval(most):
+            most = self._landing(int(most), batches, may_train=False)
         is_far = (
             math.isinf(lag) or not self._has_trained or lag > max(NEAR, self._steps_in_epoch(0))
         )
@@ -179,6 +181,20 @@ class TrainerClock:
             return Plan(0)
         skipped = self._landing(int(lag), batches)
         return Plan(int(most) if lag - most > NEAR else max(0, int(min(skipped, most))))
+
+    def _is_in_last_interval(self, ahead: float = 0) -> bool:
+        """Return whether the step so far ahead is within one validation interval of the end.
+
+        No learner leaves out what is due there, unless it joins later and before the end.
+        """
+        trainer = self._trainer
+        if not (trainer.enable_validation and (self._has_trained or self.is_over)):
+            return False
+        every = (trainer.val_check_batch or 0) / self._batches_per_step
+        if trainer.check_val_every_n_epoch is not None:
+            every = trainer.check_val_every_n_epoch * self._steps_in_epoch(0)
+        left = min(self._steps_to_limit(), (self.length() or math.inf) - self.step)
+        return bool(left - ahead <= every)
 
     def _must_show(self, is_first_batch: bool) -> bool:
         """Return whether a learner that has not trained yet makes the next step idly.
@@ -234,7 +250,9 @@ class TrainerClock:
             self._has_trained_in_epoch |= not self.is_idle
             is_last_epoch = self._trainer.current_epoch + 1 == self.epochs
             is_end = self._steps_to_limit() <= 1 or (is_last_epoch and self._steps_in_epoch() <= 1)
-            self.has_missed_epoch = not (self._has_trained_in_epoch or is_end)
+            self.has_missed_epoch = not (
+                self._has_trained_in_epoch or is_end or self._is_in_last_interval()
+            )
             self.has_stepped_idly = False
             self._before = self._trainer.global_step, self._learner.own_steps
             self._rates = None

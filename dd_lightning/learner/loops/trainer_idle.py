@@ -15,6 +15,12 @@ from dd_lightning.lightnings import PACKAGES
 
 BATCH_HOOKS = ("on_train_batch_start", "on_before_optimizer_step", "on_train_batch_end")
 END_HOOKS = ("on_train_batch_end", "on_validation_end", "on_train_epoch_end")
+VALIDATION_HOOKS = (
+    "on_validation_start",
+    "on_validation_epoch_start",
+    "on_validation_epoch_end",
+    "on_validation_end",
+)
 JUDGES = ("Checkpoint", "EarlyStopping")  # they would take a missed epoch's metrics for real
 
 
@@ -30,13 +36,22 @@ def is_ours(callback: Any) -> bool:
     return str(getattr(spec, "name", name)).startswith("dd_lightning.")
 
 
-def has_hook(trainer: Any, hook: str) -> bool:
-    """Return whether the script's module or one of its callbacks defines a hook."""
+def has_hook(trainer: Any, hook: str, other_than: Collection[str] = ()) -> bool:
+    """Return whether the script's module or a callback, unless of these kinds, defines a hook."""
     owners = (
-        owner for owner in (trainer.lightning_module, *trainer.callbacks) if not is_ours(owner)
+        owner
+        for owner in (trainer.lightning_module, *trainer.callbacks)
+        if not (is_ours(owner) or is_kind(owner, other_than))
     )
     homes = (getattr(getattr(owner, hook), "__module__", "") for owner in owners)
     return not all(home.startswith(PACKAGES) for home in homes)
+
+
+def hears_of_validation(trainer: Any) -> bool:
+    """Return whether the script may act on a validation, in a hook that needs its batches."""
+    prunes = any(is_kind(callback, ["ModelPruning"]) for callback in trainer.callbacks)
+    onlookers = (*JUDGES, "ProgressBar")
+    return prunes or any(has_hook(trainer, hook, onlookers) for hook in VALIDATION_HOOKS)
 
 
 @contextlib.contextmanager

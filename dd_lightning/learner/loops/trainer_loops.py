@@ -160,7 +160,12 @@ class _EpochLoop(_Loop):
 
 class _ValidationLoop(_Loop):
     def run(self) -> Any:
-        if self._ours.is_training() and self._ours.clock.has_missed_epoch:
+        ours = self._ours
+        is_missed = ours.is_training() and ours.clock.has_missed_epoch
+        if is_missed and ours.is_scored and not trainer_idle.hears_of_validation(self.trainer):
+            return []  # `callback_metrics` has the scores of these weights
+        ours.is_scored = ours.is_training() and not self.trainer.sanity_checking
+        if is_missed:
             return self._plain.run()  # It is whole, since scripts keep and compare its scores.
         return self.trainer.strategy._validate(self._plain.run)
 
@@ -251,6 +256,7 @@ class TrainerLoops:
         self.feed = Feed(trainer, learner, self.clock)
         self.first_batch: FirstBatch | None = None  # of a learner whose data goes on
         self.is_idle = False  # the present batch
+        self.is_scored = False  # no batch was trained since the last validation
         self._is_automatic = trainer.lightning_module.automatic_optimization
         self._was_ended = False
         self._has_warned = False
@@ -323,6 +329,7 @@ class TrainerLoops:
         self._trainer.fit_loop._last_train_dl_reload_epoch = -math.inf
         self.clock.begin_again(self.origin.global_step)
         self.first_batch = None
+        self.is_scored = False
 
     def before_epoch(self) -> None:
         """Called before the hooks that begin an epoch."""
@@ -372,6 +379,7 @@ class TrainerLoops:
             return
         self.clock.before_batch()
         self.is_idle = self.clock.is_idle
+        self.is_scored &= self.is_idle
         if self.is_idle and self.clock.is_over:
             strategy._hand_in()  # the others wait for its last work
         with self._in_batch:

@@ -6,9 +6,10 @@ From there it passes through its epochs to the run's step, as a late learner doe
 from __future__ import annotations
 
 import weakref
+from collections.abc import Iterable
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from dd_lightning.learner.clock.schedulers import Schedule
 from dd_lightning.learner.loops.trainer_idle import is_kind, is_ours
@@ -54,6 +55,24 @@ class RateState:
                     set_option(group, name, value)
 
 
+class Phase:
+    """The numbers, strings and flags of a module and its callbacks, and which layers are frozen."""
+
+    def __init__(self, module: nn.Module, callbacks: Iterable[Any]) -> None:
+        self._values = [(owner, _plain_values(owner)) for owner in (module, *callbacks)]
+        self._trained = [
+            (weakref.ref(weight), weight.requires_grad) for weight in module.parameters()
+        ]
+
+    def restore(self) -> None:
+        for owner, values in self._values:
+            vars(owner).update(values)
+        for reference, is_trained in self._trained:
+            if (parameter := reference()) is not None and parameter.requires_grad != is_trained:
+                parameter.requires_grad_(is_trained)
+                parameter.grad = None
+
+
 class Beginning:
     """The state of a fit before its first epoch, as far as that is small.
 
@@ -63,8 +82,7 @@ class Beginning:
     def __init__(self, trainer: Any) -> None:
         callbacks = _of_script(trainer)
         self._states = [(callback, _copied(callback.state_dict())) for callback in callbacks]
-        self._values: list[tuple[Any, dict[str, Any]]] = []
-        self._trained: list[tuple[weakref.ref[Tensor], bool]] = []
+        self._phase: Phase | None = None
         self._rates: RateState | None = None
         self._configs: list[Any] = []
         self._sizes: dict[Any, int] = {}  # the number of groups, by optimizer
@@ -76,17 +94,8 @@ class Beginning:
         self._sizes = {optimizer: len(optimizer.param_groups) for optimizer in trainer.optimizers}
 
     def note_attributes(self, trainer: Any) -> None:
-        """Remember the numbers and flags of module and callbacks, and which layers are frozen."""
-        module = trainer.lightning_module
-        for owner in (module, *_of_script(trainer)):
-            values = {
-                name: value for name, value in vars(owner).items() if isinstance(value, PLAIN)
-            }
-            kept = values.keys() - OF_LIGHTNING
-            self._values.append((owner, {name: values[name] for name in kept}))
-        self._trained = [
-            (weakref.ref(weight), weight.requires_grad) for weight in module.parameters()
-        ]
+        """Remember the phase in which the hooks that begin the training have left the script."""
+        self._phase = Phase(trainer.lightning_module, _of_script(trainer))
 
     def release_replaced(self, trainer: Any) -> None:
         """Let go of the optimizers if the script has replaced one, so that its memory is free."""
@@ -97,15 +106,11 @@ class Beginning:
 
     def restore(self, trainer: Any) -> None:
         """Take module, callbacks and optimizers back. The weights are not touched."""
-        for owner, values in self._values:
-            vars(owner).update(values)
+        assert self._phase is not None  # the training has begun
+        self._phase.restore()
         for callback, state in self._states:
             if state:
                 callback.load_state_dict(_copied(state))
-        for reference, is_trained in self._trained:
-            if (parameter := reference()) is not None and parameter.requires_grad != is_trained:
-                parameter.requires_grad_(is_trained)
-                parameter.grad = None
         self.release_replaced(trainer)
         if self._rates is None:
             trainer.strategy.setup_optimizers(trainer)
@@ -127,6 +132,14 @@ def _of_script(trainer: Any) -> list[Any]:
         for callback in trainer.callbacks
         if not (is_ours(callback) or is_kind(callback, KEEP_THEIR_STATE))
     ]
+
+
+def _plain_values(owner: Any) -> dict[str, Any]:
+    return {
+        name: value
+        for name, value in vars(owner).items()
+        if isinstance(value, PLAIN) and name not in OF_LIGHTNING
+    }
 
 
 def _options(group: dict[str, Any]) -> dict[str, Any]:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import functools
+from pathlib import Path
 
 import pytest
 import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.data.sharding import DataSlot
@@ -118,14 +120,68 @@ def test_a_late_learner_has_the_first_ones_reference_and_averages_of_trained_wei
         assert (average - built.head.weight).norm() > trained / 3
 
 
-def test_a_missed_epoch_has_a_whole_validation(play):
+def test_hooks_of_a_validation_get_a_whole_one_in_each_missed_epoch(play):
     class Scores(habits.Habit):
         def on_validation_batch_end(self, outputs, batch, index):
             self.events.append((self.current_epoch, index))
 
+        def on_validation_epoch_end(self):
+            self.events.append("scored")
+
     run = play(Scores, Events(late_by=40))
     assert last_training(run, 1).events == plain_run(Scores).events
     assert (0, 1) in last_training(run, 1).events
+
+
+def test_one_validation_gives_the_true_scores_of_all_missed_epochs(play):
+    class Scores(habits.Habit):
+        def on_validation_batch_end(self, outputs, batch, index):
+            self.events.append(self.current_epoch)
+
+        def on_train_epoch_end(self):
+            score = self.trainer.callback_metrics["val_loss"]
+            if self.current_epoch < EPOCHS - 1:  # the last merge follows the last validation
+                assert score == pytest.approx(self.loss(torch.ones(4, 3)).item())
+
+    run = play(Scores, Events(late_by=40))
+    assert last_training(run, 1).events == [0, 0, 3, 3, 4, 4, 5, 5]
+
+
+INTERVALS = {
+    "each epoch": {},
+    "fourth epoch": {"check_val_every_n_epoch": 4},
+    "5 batches": {"val_check_interval": 5},
+    "25 batches": {"val_check_interval": 25, "check_val_every_n_epoch": None},
+}
+
+
+@pytest.mark.parametrize("interval", INTERVALS)
+@pytest.mark.parametrize(
+    "events",
+    [
+        pytest.param(Events(late_by=STEPS + 20), id="after the end"),
+        *(
+            pytest.param(Events(times), id=str(times), marks=pytest.mark.slow)
+            for times in (3, 7, 20)
+        ),
+    ],
+)
+def test_every_learner_makes_the_last_validation_and_has_a_best_checkpoint(play, interval, events):
+    class Best(habits.Habit):
+        options = habits.Habit.options | INTERVALS[interval]
+
+        def make_callbacks(self, folder):
+            return [ModelCheckpoint(folder, monitor="val_loss")]
+
+        def on_validation_end(self):
+            self.events.append(self.global_step)
+
+        def on_fit_end(self):
+            assert Path(self.extras[0].best_model_path).is_file()
+
+    last, plain = last_training(play(Best, events), 1), Best().run()
+    assert last.events[-1] == plain.events[-1]
+    assert (last.global_step, last.current_epoch) == (STEPS, EPOCHS)
 
 
 def test_start_epoch_run_goes_straight_to_the_runs_epoch(play):
@@ -174,10 +230,10 @@ class Level(Net):
 
 
 class HuggingFace:
-    """One process of a script with Hugging Face's Trainer, which notes its steps and epochs."""
+    """One process of a script with Hugging Face's Trainer, which notes what its steps see."""
 
     def __init__(self, machine=None):
-        self.machine, self.rates, self.events = machine, [], []
+        self.machine, self.rates, self.events, self.logged = machine, [], [], []
 
     @property
     def made(self):
@@ -188,27 +244,48 @@ class HuggingFace:
 
         from dd_lightning.learner.loops.huggingface import DecoupledDiLoCoCallback
 
+        script, model = self, Level()
+        first = next(model.parameters())
+
         class Notes(transformers.TrainerCallback):
-            def on_epoch_begin(_, arguments, state, control, **parts):
-                self.events.append(round(state.epoch or 0))
+            def __init__(self):
+                self.halvings = 0
 
-            def on_pre_optimizer_step(_, arguments, state, control, **parts):
-                self.rates.append((state.global_step, state.epoch or 0))
+            def on_epoch_begin(self, arguments, state, control, **parts):
+                script.events.append(round(state.epoch or 0))
+                if state.epoch == 3:
+                    first.requires_grad_(False)
 
-            def on_step_end(_, *arguments, **parts):
-                if self.machine is not None:
-                    self.machine.after_step(lambda path: path.touch())
+            def on_epoch_end(self, *arguments, **parts):
+                self.halvings += 1
+
+            def on_step_begin(self, arguments, state, control, **parts):
+                self.seen = [state.global_step, state.epoch, self.halvings, first.requires_grad]
+
+            def on_optimizer_step(self, *arguments, optimizer, **parts):
+                script.rates.append([*self.seen, optimizer.param_groups[0]["lr"]])
+
+            def on_step_end(self, arguments, state, control, **parts):
+                assert state.epoch == pytest.approx(state.global_step / BATCHES)
+
+            def on_log(self, arguments, state, control, **parts):
+                script.logged.append(state.global_step)
+
+        class Waits(transformers.TrainerCallback):
+            def on_step_end(self, *arguments, **parts):
+                script.machine.after_step(lambda path: path.touch())
 
         callbacks, learners = [Notes()], 1
         if self.machine is not None:
-            callbacks, learners = [DecoupledDiLoCoCallback(**self.machine.options), Notes()], 2
+            callbacks += [DecoupledDiLoCoCallback(**self.machine.options), Waits()]
+            learners = 2
         quiet = {"report_to": [], "save_strategy": "no", "disable_tqdm": True, "use_cpu": True}
         quiet["logging_steps"] = 10
         arguments = transformers.TrainingArguments(
             f"out-{id(self)}", num_train_epochs=EPOCHS, per_device_train_batch_size=1, **quiet
         )
         rows = [{"x": torch.full([3], row / 10)} for row in range(BATCHES * learners)]
-        trainer = transformers.Trainer(Level(), arguments, train_dataset=rows, callbacks=callbacks)
+        trainer = transformers.Trainer(model, arguments, train_dataset=rows, callbacks=callbacks)
         self.last_step, mean_loss, _ = trainer.train()
         logs = trainer.state.log_history
         self.losses = [mean_loss, *(log["loss"] for log in logs if "loss" in log)]
@@ -224,11 +301,15 @@ def test_hugging_faces_trainer_has_the_runs_steps_and_epochs(play, event, tmp_pa
     monkeypatch.setattr("dd_lightning.learner.loops.huggingface.ask_slot", lambda _: slot)
     run, plain = play(HuggingFace, EVENTS[event]), HuggingFace().run()
     last = last_training(run, 1)
-    assert last.last_step == last_training(run, 0).last_step == STEPS
-    assert all(epoch == pytest.approx(plain.rates[step][1]) for step, epoch in run.rates(1))
-    for losses in (plain.losses, last.losses, last_training(run, 0).losses):
-        assert len(losses) > 2 and losses == pytest.approx([1] * len(losses))
+    for learner in (0, 1):
+        for seen in run.rates(learner):
+            assert seen == pytest.approx(plain.rates[seen[0]]), learner
+        training = last_training(run, learner)
+        assert training.last_step == STEPS and training.logged == sorted(training.logged)
+        assert len(training.losses) > 2
+        assert training.losses == pytest.approx([1] * len(training.losses))
     if event == "rolled back":
         assert len(run.rates(0)) >= STEPS + 30
-    elif event != "fast":
-        assert last.events == plain.events and len(last.rates) < 0.6 * STEPS
+    else:
+        assert last.events == plain.events
+        assert event == "fast" or len(last.rates) < 0.6 * STEPS
