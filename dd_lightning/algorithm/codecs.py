@@ -10,23 +10,26 @@ import math
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, Literal, Protocol, runtime_checkable
+from typing import ClassVar, Literal, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from dd_lightning.algorithm import few_bits, rounding
+from dd_lightning.algorithm.bundles import Bundle, Places
 from dd_lightning.algorithm.checks import refuse
-from dd_lightning.algorithm.rounding import ROW, Rounding, are_finite
+from dd_lightning.algorithm.rounding import ROW, Rounding, are_finite, copy_runs
 from dd_lightning.algorithm.sums import (
     PIECE,
     Difference,
+    Joined,
     Rounded,
     Source,
     Whole,
     computed,
     each_piece,
+    fill,
     pieces,
     scratch,
 )
@@ -158,6 +161,32 @@ def works_in_pieces(codec: Codec) -> bool:
     return False
 
 
+def takes_bundles(codec: Codec) -> bool:
+    """Return whether `bundle_reader` may stand in for the codec."""
+    if type(codec) in (NoCodec, BFloat16Codec):
+        return True
+    is_built_in = getattr(type(codec), "open", None) is _WholeNumbers.open
+    return is_built_in and works_in_pieces(codec) and getattr(codec, "makes_up", False)
+
+
+def bundle_reader(
+    codec: Codec, bundle: Bundle, places: Places, dtype: torch.dtype
+) -> Callable[[np.ndarray], Tensor | Joined | Opened]:
+    """Return what opens several tensors as one, in any bytes that have them in these places."""
+    if isinstance(codec, _WholeNumbers):
+        runs = _RowRuns.of(bundle, codec.BITS, np.array(places.starts(bundle)))
+        return lambda data: _BundledRows(codec, data, runs, bundle, dtype)
+    is_raw = isinstance(codec, NoCodec)
+
+    def read(data: np.ndarray) -> Tensor | Joined | Opened:
+        stored = dtype if is_raw else torch.bfloat16
+        parts = [torch.frombuffer(data[span], dtype=stored) for span in places.spans(bundle)]
+        found = parts[0] if len(parts) == 1 else Joined(parts)
+        return found if is_raw else _OpenedHalves(found, dtype)
+
+    return read
+
+
 def codec_of_uploads(codec: Codec) -> Codec:
     """Return what encodes a learner's uploads, under the run's own codec.
 
@@ -237,7 +266,7 @@ class BFloat16Codec(_Deltas):
 
 
 class _OpenedHalves(Opened):
-    def __init__(self, tensor: Tensor, dtype: torch.dtype) -> None:
+    def __init__(self, tensor: Tensor | Joined, dtype: torch.dtype) -> None:
         super().__init__(tensor.shape, dtype)
         self._pieces = pieces(tensor)
 
@@ -246,7 +275,7 @@ class _OpenedHalves(Opened):
 
     def writer(self, source: Source, left_out: Tensor | None = None) -> Callable[[int], None]:
         def write(index: int) -> None:
-            self._pieces[index].copy_(_piece_of(source, index))
+            fill(self._pieces, index, lambda _, out: out.copy_(_piece_of(source, index)))
 
         return write
 
@@ -396,6 +425,119 @@ class _Rows(Opened):
                 yield kind.for_full_rows(numel >= PIECE) if width == ROW else kind.PLAIN, rows
 
 
+class _RowRuns(NamedTuple):
+    """For `copy_runs`: from a bundle's bytes to the grids and the codes of its rows, and back."""
+
+    grids: np.ndarray
+    codes: np.ndarray
+    grids_back: np.ndarray
+    codes_back: np.ndarray
+
+    @classmethod
+    def of(cls, bundle: Bundle, bits: int, starts: np.ndarray) -> _RowRuns:
+        """Return the runs of tensors whose bytes begin at `starts`."""
+        first, of_grids = bundle.first_rows[:-1], 4 * np.diff(bundle.first_rows)
+        of_codes = 4 * -(-np.array(bundle.sizes) * bits // 32)
+        grids = np.stack([starts, 4 * first, of_grids], 1)
+        codes = np.stack([starts + of_grids, first * ROW * bits // 8, of_codes], 1)
+        return cls(grids, codes, grids.take([1, 0, 2], 1), codes.take([1, 0, 2], 1))
+
+
+class _BundledRows(Opened):
+    """The grids and codes of a bundle's tensors, which are brought into its rows for each use."""
+
+    def __init__(
+        self,
+        codec: _WholeNumbers,
+        data: np.ndarray,
+        runs: _RowRuns,
+        bundle: Bundle,
+        dtype: torch.dtype,
+    ) -> None:
+        super().__init__(bundle.shape, dtype)
+        self._bits, self._data, self._runs, self._bundle = codec.BITS, data, runs, bundle
+        self._mode = codec.BITS + few_bits.FULL_LENGTH * codec.LENGTHENS
+        self._kernels = (few_bits if codec.BITS < 4 else rounding).for_full_rows(False)
+
+    @property
+    def rounded(self) -> Rounded | None:
+        """See `Source`."""
+        return None if self._bits < 4 else Rounded(self._bits, self._grids(), self._codes())
+
+    def writer(self, source: Source, left_out: Tensor | None = None) -> Callable[[int], None]:
+        terms = _terms_of(source)
+
+        def write(index: int) -> None:
+            numbers = list(map(self._bundle.to_rows, terms(index), "abc"))
+            kept = _unused() if left_out is None else _bits_of(left_out)
+            left = self._bundle.rows_for(kept, "left")
+            grids, codes = np.empty(len(left), np.uint32), self._room_for_codes()
+            self._kernels.round_rows(self._mode, grids, codes, *numbers, left)
+            self._clear_ends(codes)
+            for rows, width, used in self._other_widths():
+                made = grids[rows], codes[rows, :used], left[rows, :width]
+                short = (term[rows, :width] for term in numbers)
+                few_bits.PLAIN.round_rows(self._mode, *made[:2], *short, made[2])
+                codes[rows] = 0
+                grids[rows], codes[rows, :used], left[rows, :width] = made
+            copy_runs(grids, self._data, self._runs.grids_back)
+            copy_runs(codes, self._data, self._runs.codes_back)
+            if left_out is not None:
+                self._bundle.from_rows(left, kept)
+
+        return write
+
+    def put(self, index: int, out: Tensor) -> None:
+        is_narrow = out.dtype == torch.float32
+        narrow = out if is_narrow else scratch("decoded", 1, len(out))[0]
+        self._decode(_matrix(_ZEROS, 1, ROW), narrow.numpy())
+        if not is_narrow:
+            out.copy_(narrow)
+
+    def add(self, index: int, base: Tensor, out: Tensor) -> None:
+        self._decode(self._bundle.to_rows(base.numpy(), "a"), out.numpy())
+
+    def is_finite(self) -> bool:
+        return are_finite(self._grids())
+
+    def _decode(self, base: np.ndarray, out: np.ndarray) -> None:
+        numbers, grids, codes = self._bundle.rows_for(out, "b"), self._grids(), self._codes()
+        self._kernels.add_rows(self._bits, grids, codes, base, numbers)
+        for rows, width, used in self._other_widths():
+            short = np.empty((len(rows), width), np.float32)
+            given = grids[rows], codes[rows, :used], base[rows % len(base), :width]
+            few_bits.PLAIN.add_rows(self._bits, *given, short)
+            numbers[rows, :width] = short
+        self._bundle.from_rows(numbers, out)
+
+    def _other_widths(self) -> Iterator[tuple[np.ndarray, int, int]]:
+        """Below 4 bits, added zeros would change a short row. So this yields the short rows of each
+        width, with that width and the bytes of their codes."""
+        widths = self._bundle.widths
+        for width in np.unique(widths[widths < ROW]).tolist() if self._bits < 4 else ():
+            yield np.flatnonzero(widths == width), width, math.ceil(width * self._bits / 8)
+
+    def _clear_ends(self, codes: np.ndarray) -> None:
+        """Put zeros behind each tensor's last code, up to a multiple of 4 bytes."""
+        if not self._bundle.has_full_rows:
+            words, used = np.divmod(self._bundle.widths * self._bits, 32)
+            rows = np.flatnonzero(used)
+            codes.view(np.uint32)[rows, words[rows]] &= ((1 << used[rows]) - 1).astype(np.uint32)
+
+    def _room_for_codes(self) -> np.ndarray:
+        return np.empty((len(self._bundle.widths), ROW * self._bits // 8), np.uint8)
+
+    def _grids(self) -> np.ndarray:
+        grids = np.empty(len(self._bundle.widths), np.uint32)
+        copy_runs(self._data, grids, self._runs.grids)
+        return grids
+
+    def _codes(self) -> np.ndarray:
+        codes = self._room_for_codes()
+        copy_runs(self._data, codes, self._runs.codes)
+        return codes
+
+
 def _matrix(flat: np.ndarray, rows: int, width: int) -> np.ndarray:
     return flat[: rows * width].reshape(rows, width)
 
@@ -409,18 +551,20 @@ def _piece_of(source: Source, index: int) -> Tensor:
 def _terms_of(source: Source) -> Callable[[int], tuple[np.ndarray, ...]]:
     """A piece as the a − b + c of `round_rows`. Where it is that already, nothing is copied."""
     nothing = _ZEROS.view(np.uint16)
-    terms = source.terms if isinstance(source, Difference) else []
-    dtypes = [term.dtype for term in terms]
-    if set(dtypes[:2]) in _WEIGHTS and set(dtypes[2:]) <= {torch.bfloat16}:
-        a, b = (_bits_of(term) if term.itemsize == 2 else term.numpy() for term in terms[:2])
-        c = _bits_of(terms[2]) if len(terms) == 3 else None
-        return lambda i: (a[i * PIECE :], b[i * PIECE :], nothing if c is None else c[i * PIECE :])
+    if isinstance(source, Difference):
+        weights, more = set(source.dtypes[:2]), set(source.dtypes[2:])
+        if weights in _WEIGHTS and more <= {torch.bfloat16}:
+            return lambda i: (*map(_numbers_of, source.terms(i)), nothing)[:3]
     return lambda i: (_piece_of(source, i).float().numpy(), _ZEROS, nothing)
 
 
 def _unused() -> np.ndarray:
     """Room for what is left out of a piece, where nobody keeps that."""
     return _bits_of(scratch("left out", 1, PIECE, torch.bfloat16))
+
+
+def _numbers_of(term: Tensor) -> np.ndarray:
+    return _bits_of(term) if term.itemsize == 2 else term.numpy()
 
 
 def _bits_of(halves: Tensor) -> np.ndarray:

@@ -10,18 +10,25 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from dd_lightning.algorithm.bundles import Bundle, BundledSum, InRows, bundles_of
 from dd_lightning.algorithm.checks import check_number
 from dd_lightning.algorithm.merge_context import MergeContext, asks_for_context
+from dd_lightning.algorithm.rounding import ROW
 from dd_lightning.algorithm.rows import merge_rows
 from dd_lightning.algorithm.structure import fused_matrix_shape
 from dd_lightning.algorithm.sums import (
+    Joined,
+    Rounded,
     Scaled,
     Source,
     WeightedSum,
@@ -61,7 +68,7 @@ def _check_shapes(global_: torch.Size, local: torch.Size) -> None:
 
 
 class Move:
-    """One contribution's outer gradient of one tensor, computed piece by piece.
+    """One contribution's outer gradient of one tensor or bundle, computed piece by piece.
 
     It is (current - base) + (held - values), where the learner held `base` in its own dtype: with
     `base` itself, the rounding to 16 bits would look like a move.
@@ -79,9 +86,9 @@ class Move:
 
     def __init__(
         self,
-        current: Tensor,
-        sent: Tensor | Source,
-        base: Tensor | Source | None = None,
+        current: Tensor | Joined,
+        sent: Tensor | Joined | Source,
+        base: Tensor | Joined | Source | None = None,
         *,
         is_delta: bool = False,
     ) -> None:
@@ -90,10 +97,14 @@ class Move:
         self._has_base = base is not None
         self._older = None if base is None or base is current else as_source(base)
         self._delta = as_source(sent) if is_delta else None
-        self._values = pieces(sent) if isinstance(sent, Tensor) and not is_delta else ()
+        self._values = pieces(sent) if isinstance(sent, Tensor | Joined) and not is_delta else ()
         is_as_sent = is_delta and self._older is None
         self._current = () if is_as_sent else pieces(current)
-        self.rounded = getattr(sent, "rounded", None) if is_as_sent else None
+
+    @property
+    def rounded(self) -> Rounded | None:
+        """See `Source`."""
+        return getattr(self._delta, "rounded", None) if self._older is None else None
 
     def put(self, index: int, out: Tensor) -> None:
         if self._delta is not None and self._older is None:
@@ -230,6 +241,8 @@ class Gradients:
 
     Args:
         is_embedding: whether it is an embedding or a head, which a rule's `__call__` does not get.
+        bundle: the tensors that it stands for, under a rule that `merges_bundles`.
+        compiled: as in `products_in`.
     """
 
     name: str
@@ -237,16 +250,25 @@ class Gradients:
     directions: Directions
     is_embedding: bool = False
     threads: int = 1
+    bundle: Bundle | None = None
+    compiled: bool = False
 
     @property
     def shape(self) -> torch.Size:
         return self.sources[0].shape
 
+    @property
+    def sizes(self) -> list[int]:
+        """The elements of each tensor that it stands for."""
+        return self.bundle.sizes if self.bundle else [self.shape.numel()]
+
     def weighted_sum(self, factors: list[float]) -> Update:
         """Return sum(factor * v). Its length follows from the inner products, without a pass."""
         row = torch.tensor(factors, dtype=torch.float64)
         square = max(0.0, float(row @ self.directions.products @ row))
-        return Update(self, WeightedSum(self.sources, factors), square)
+        if self.bundle is None:
+            return Update(self, WeightedSum(self.sources, factors), square)
+        return Update(self, BundledSum(self.bundle, self.sources, factors, self.compiled), square)
 
     def average(self) -> Update:
         return self.weighted_sum(_shares(self.directions.weights))
@@ -444,6 +466,11 @@ class Isotropic:
         return values[:rank].mean() * (left[:, :rank] @ right[:rank])
 
 
+def merges_bundles(rule: MergeRule) -> bool:
+    """Return whether the rule's factors are the same for all tensors. Any other gets them apart."""
+    return type(rule) in (Average, WhitenedAverage)
+
+
 class MergedFragment(NamedTuple):
     """What the contributions of a round came to.
 
@@ -471,6 +498,8 @@ def merge_fragment(
     compared: Mapping[str, Tensor] | None = None,
     threads: int = 1,
     context: MergeContext | None = None,
+    bundles: Mapping[str, Bundle] | None = None,
+    compiled: bool = False,
 ) -> MergedFragment:
     """Merge the contributions of a round, tensor by tensor in name order.
 
@@ -480,8 +509,10 @@ def merge_fragment(
         rule: for every tensor but those in `average_names`, which are averaged or merged by
             rows. A rule is not asked where only one contribution is left: the result is that one.
             `MergeRule` says how to be asked always.
-        compared: `products` of the contributions by name, where they are known.
+        compared: `products_in` the contributions by name, where they are known.
         context: of all contributions, for a rule that asks for it.
+        bundles: where a name stands for a whole bundle, that bundle. It needs `compared`.
+        compiled: as in `products_in`.
 
     Raises:
         ValueError: contributions name different tensors, or as `weighted_average`.
@@ -495,26 +526,40 @@ def merge_fragment(
             raise ValueError(f"contributions differ in the tensors {odd}; all must name the same.")
     merges_all = getattr(rule, "merges_all", False)
     embeddings = frozenset() if merges_all else average_names
-    measured = [name for name in names if name not in embeddings] or names
+    measured = dict.fromkeys([name for name in names if name not in embeddings] or names)
 
     tensors: dict[str, Gradients] = {}
+    matrices: dict[str, Tensor] = {}  # of each tensor that a name stands for
     for name in names:
         sources = _sources([contribution[name] for contribution in contributions], name)
-        matrix = products(sources, threads) if compared is None else compared[name][kept][:, kept]
-        if name in measured:
-            directions = Directions.of(sources, weights, matrix, threads)
+        bundle = (bundles or {}).get(name)
+        if compared is None:
+            matrices[name] = products(sources, threads)[None]
         else:
-            directions = Directions._from(matrix, weights)
-        is_embedding = name in embeddings
-        tensors[name] = Gradients(name, sources, directions, is_embedding, threads)
+            matrices[name] = among(compared[name], kept)
+        if name in measured and bundle is None:
+            directions = Directions.of(sources, weights, matrices[name][0], threads)
+            matrices[name] = directions.products[None]
+        else:
+            directions = Directions(matrices[name].sum(0), weights)
+        tensors[name] = Gradients(
+            name, sources, directions, name in embeddings, threads, bundle, compiled
+        )
 
     if len(contributions) == 1 and not merges_all:
         updates = {name: gradients.average() for name, gradients in tensors.items()}
     else:
         updates = _apply_rule(rule, tensors, context and context.select("", kept), threads)
-    agreement, cosine = _mean_agreement([tensors[name] for name in measured])
+    sizes = [size for name in measured for size in tensors[name].sizes]
+    agreement, cosine = _mean_agreement([matrices[name] for name in measured], sizes, weights)
     norm = math.sqrt(sum(updates[name].square for name in names))
     return MergedFragment({name: updates[name].source for name in names}, agreement, cosine, norm)
+
+
+def among(matrices: Tensor, indices: list[int]) -> Tensor:
+    """Return the `products_in` some of the contributions, given those in all."""
+    is_all = len(indices) == matrices.shape[1]
+    return matrices if is_all else matrices[:, indices][:, :, indices]
 
 
 def _apply_rule(
@@ -543,22 +588,25 @@ def _call_rule(rule: MergeRule, gradients: Gradients, context: MergeContext | No
     return gradients.merged_to(_checked(result, gradients.sources[0], gradients.name, rule))
 
 
-def _mean_agreement(tensors: Sequence[Gradients]) -> tuple[float, float | None]:
-    """Return the `agreement` and the `cosine` of a `MergedFragment`."""
-    agreement_sum = 0.0
-    cosine_sum = 0.0
-    num_elements = 0
-    num_compared = 0
-    for gradients in tensors:
-        size = gradients.shape.numel()
-        agreement_sum += gradients.directions.agreement * size
-        num_elements += size
-        cosine = gradients.directions.cosine
-        if cosine is not None:
-            cosine_sum += cosine * size
-            num_compared += size
-    agreement = agreement_sum / num_elements if num_elements else 0.0
-    return agreement, cosine_sum / num_compared if num_compared else None
+def _mean_agreement(
+    matrices: Sequence[Tensor], sizes: Sequence[int], weights: Sequence[float]
+) -> tuple[float, float | None]:
+    """Return the `agreement` and the `cosine` of a `MergedFragment`, for all tensors at once."""
+    if not sum(sizes):
+        return 0.0, None
+    stack, elements = np.concatenate([matrix.numpy() for matrix in matrices]), np.array(sizes)
+    norms = np.sqrt(stack.diagonal(0, 1, 2).clip(0))
+    present = np.where(norms > 0, weights, 0.0)
+    scaled = present / np.where(norms > 0, norms, 1.0)
+    lengths = np.einsum("ti,tij,tj->t", scaled, stack, scaled).clip(0)  # squared
+    agreement = float(np.average((lengths**0.5 / sum(weights)).clip(max=1), weights=elements))
+    squares = (present**2).sum(1)
+    pairs = present.sum(1) ** 2 - squares
+    has = pairs > 0
+    if not has.any():
+        return agreement, None
+    cosines = ((lengths - squares)[has] / pairs[has]).clip(-1, 1)
+    return agreement, float(np.average(cosines, weights=elements[has]))
 
 
 def _compute_matrices(
@@ -568,20 +616,40 @@ def _compute_matrices(
     shape [matrices, rows, columns]."""
     stacks: dict[str, Tensor] = {}
     for name, update in updates.items():
-        shape = fused_matrix_shape(name, update.of.shape)
-        if shape and not update.of.is_embedding and update.of.shape.numel() >= min_numel:
-            tensor = computed(update.source, threads)
+        bundle = update.of.bundle or Bundle({name: update.of.shape})
+        places = _matrices_in(bundle, min_numel)
+        if update.of.is_embedding or not places:
+            continue
+        tensor = computed(update.source, threads)
+        if bundle.is_lone:
             update.source = Whole(tensor)
-            stacks[name] = tensor.view(shape)
-    return stacks
+        else:
+            update.source = InRows(bundle, tensor)
+            tensor = update.source.rows
+        stacks |= {name: tensor.as_strided(*place) for name, place in places.items()}
+    return dict(sorted(stacks.items()))
+
+
+def _matrices_in(bundle: Bundle, min_numel: int) -> dict[str, tuple[Any, ...]]:
+    """Return the shape, strides and offset of each stack of matrices in a bundle's rows."""
+    found = {}
+    members = bundle.names, bundle.shapes, bundle.sizes, bundle.first_rows.tolist()
+    for name, shape, size, row in zip(*members, strict=False):
+        if len(shape) > 1 and size >= min_numel and (stack := fused_matrix_shape(name, shape)):
+            found[name] = stack, (stack[1] * stack[2], stack[2], 1), row * ROW
+    return found
 
 
 def _sources(gradients: Iterable[Tensor | Move], name: str) -> list[Source]:
     sources = [as_source(gradient) for gradient in gradients]
+    _check_same_shape(sources, name)
+    return sources
+
+
+def _check_same_shape(sources: Sequence[Tensor | Source], name: str) -> None:
     shapes = {tuple(source.shape) for source in sources}
     if len(shapes) > 1:
         raise ValueError(f"{name} have shapes {sorted(shapes)}; all must have the same shape.")
-    return sources
 
 
 def _checked(result: Any, like: Source, name: str, rule: MergeRule) -> Tensor:
@@ -612,32 +680,32 @@ def drop_weightless(items: Sequence[Any], weights: Sequence[float]) -> tuple[lis
     return [items[i] for i in kept], [weights[i] for i in kept]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Directions:
     """What a set of gradients has in common: each one's length, and that of sum(w * phi(v))."""
 
     products: Tensor
-    norms: list[float]
     weights: list[float]
-    length: float
 
     @classmethod
     def of(
         cls, sources: Sequence[Source], weights: list[float], matrix: Tensor, threads: int = 1
     ) -> Directions:
         """Of gradients of one shape with positive weights; `matrix`: their `products`."""
-        found = cls._from(matrix, weights)
+        found = cls(matrix, weights)
         if found.agreement < CANCELS:  # the length is a small difference of large numbers
-            found = cls._from(products(sources, threads, exact=True), weights)
+            found = cls(products(sources, threads, exact=True), weights)
         return found
 
-    @classmethod
-    def _from(cls, matrix: Tensor, weights: list[float]) -> Directions:
-        norms = matrix.diag().clamp(min=0.0).sqrt()
-        scaled = torch.tensor(weights, dtype=torch.float64) / norms
-        scaled[norms == 0] = 0.0
-        square = float(scaled @ matrix @ scaled)
-        return cls(matrix, norms.tolist(), weights, math.sqrt(max(0.0, square)))
+    @cached_property
+    def norms(self) -> list[float]:
+        return self.products.diag().clamp(min=0.0).sqrt().tolist()
+
+    @cached_property
+    def length(self) -> float:
+        lengths = zip(self.weights, self.norms, strict=True)
+        scaled = self.products.new_tensor([w / norm if norm else 0.0 for w, norm in lengths])
+        return math.sqrt(max(0.0, float(scaled @ self.products @ scaled)))
 
     @property
     def agreement(self) -> float:
@@ -698,21 +766,57 @@ def merge_buffers(
         ValueError: shapes differ, or weights as in `weighted_average`.
     """
     contributions, weights = drop_weightless(contributions, weights)
-    sources = list(zip(contributions, weights, strict=True))
     merged: dict[str, Tensor] = {}
-    for name in sorted({name for contribution in contributions for name in contribution}):
-        senders = [(values[name], weight) for values, weight in sources if name in values]
-        merged[name] = weighted_average(*zip(*senders, strict=True))
+    names = sorted({name for contribution in contributions for name in contribution})
+    for bundle, (sent,), shares in _sent_alike([(name,) for name in names], contributions, weights):
+        merged |= bundle.views(_average(bundle, sent, shares))
     if pairs is None:
         running = [name for name in merged if name.split(".")[-1] == "running_mean"]
         pairs = [(name, name.removesuffix("mean") + "var") for name in running]
-    for mean_name, var_name in pairs:
-        both = [(c, weight) for c, weight in sources if mean_name in c and var_name in c]
-        if both:
-            means = [values[mean_name] for values, _ in both]
-            variances = [values[var_name] for values, _ in both]
-            merged[var_name] = _mixture_variance(means, variances, [weight for _, weight in both])
-    return merged
+    of_variances = [(variance, mean) for mean, variance in pairs]
+    for bundle, (variances, means), shares in _sent_alike(of_variances, contributions, weights):
+        merged |= bundle.views(_mixture_variance(bundle, means, variances, shares))
+    return dict(sorted(merged.items()))
+
+
+def _sent_alike(
+    groups: Sequence[tuple[str, ...]],
+    contributions: Sequence[Mapping[str, Tensor]],
+    weights: Sequence[float],
+) -> Iterator[tuple[Bundle, list[list[Tensor]], list[float]]]:
+    """Bundle the groups of names that the same learners have sent whole, in the same dtypes.
+
+    Yields:
+        The bundle of the first names; for each name of a group, what each sender has; and the
+        senders' weights.
+    """
+    alike: dict[tuple[Any, ...], dict[str, tuple[str, ...]]] = defaultdict(dict)
+    for group in groups:
+        senders = tuple(i for i, sent in enumerate(contributions) if all(n in sent for n in group))
+        tensors = [contributions[index][name] for index in senders for name in group]
+        _check_same_shape(tensors[:: len(group)], "gradients")
+        alike[senders, tuple(tensor.dtype for tensor in tensors)][group[0]] = group
+    for (senders, _), members in alike.items():
+        first = {name: contributions[index][name] for index in senders[:1] for name in members}
+        for bundle in bundles_of(first):
+            columns = zip(*map(members.get, bundle.names), strict=True)
+            sent = [
+                [_flat(bundle, map(contributions[index].__getitem__, names)) for index in senders]
+                for names in columns
+            ]
+            yield bundle, sent, [weights[index] for index in senders]
+
+
+def _flat(bundle: Bundle, tensors: Iterable[Tensor]) -> Tensor:
+    flat = [
+        tensor if len(shape) == 1 and tensor.shape == shape else tensor.expand(shape).reshape(-1)
+        for tensor, shape in zip(tensors, bundle.shapes, strict=True)
+    ]
+    return flat[0] if len(flat) == 1 else torch.cat(flat)
+
+
+def _average(bundle: Bundle, tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+    return computed(WeightedSum(list(map(Whole, tensors)), _shares(weights), bundle.sizes[0]))
 
 
 def spectral_vectors(
@@ -728,12 +832,14 @@ def spectral_vectors(
     return {name: weighted_average([one], [1.0]) for name, one in found.items()}
 
 
-def _mixture_variance(means: list[Tensor], variances: list[Tensor], weights: list[float]) -> Tensor:
+def _mixture_variance(
+    bundle: Bundle, means: list[Tensor], variances: list[Tensor], weights: list[float]
+) -> Tensor:
     wide = [mean.to(torch.float64) for mean in means]
-    centre = weighted_average(wide, weights)
+    centre = _average(bundle, wide, weights)
     # the same mixture around the common mean: no difference of large squares, never below 0
     spread = [
         variance.to(torch.float64) + (mean - centre).square()
         for mean, variance in zip(wide, variances, strict=True)
     ]
-    return weighted_average(spread, weights).to(compute_dtype(*means, *variances))
+    return _average(bundle, spread, weights).to(compute_dtype(*means, *variances))

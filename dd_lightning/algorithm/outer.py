@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
 from dd_lightning.algorithm.checks import build, check_number, import_class, refuse
@@ -23,6 +24,7 @@ DEFAULT_OUTER: dict[str, Any] = {"lr": 0.7, "momentum": 0.9}
 AUTO_MOMENTUM = "auto"  # `auto_momentum` gives each merge its own
 HALF_MOMENTUM_MERGES = 3  # Nesterov's own schedule is t / (t + 3)
 WHITENED_POWER = 0.75  # of the number of learners: the greatest gain of whitened merges
+VECTOR = 16  # float32 numbers in the widest register that torch uses
 MERGES_FOR_A_GAIN = 10  # a gain above √M needs so many times as many merges
 
 
@@ -102,33 +104,40 @@ def build_outer_optimizer(
 
 
 def step_in_pieces(
-    optimizer: torch.optim.Optimizer, parameter: nn.Parameter, gradient: Source
+    optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter], gradient: Source
 ) -> Callable[[int], None]:
-    """The default optimizer's step of one parameter, as a function that moves one piece of it.
+    """The default optimizer's step of one bundle, as a function that moves one piece of it.
 
-    With all pieces, in any order and thread, parameter and momentum are bit for bit as after
+    With all pieces, in any order and thread, parameters and momentum are bit for bit as after
     `optimizer.step()`. The gradient is never in memory as a whole, and whoever reads a piece right
     after it has moved finds it in the cache.
     """
     import torch
 
+    from dd_lightning.algorithm.bundles import packed
     from dd_lightning.algorithm.sums import pieces, scratch
 
     (group,) = optimizer.param_groups
     names = ("lr", "momentum", "nesterov", "dampening", "weight_decay", "maximize")
     settings = {name: group[name] for name in names}
-    values, momentum = pieces(parameter), ()
+    values, momentum = pieces(packed(parameters)), ()
     if group["momentum"]:
-        state = optimizer.state[parameter]
-        if state.get("momentum_buffer") is None:
-            state["momentum_buffer"] = torch.zeros_like(parameter)
-        momentum = pieces(state["momentum_buffer"])
+        states = list(map(optimizer.state.__getitem__, parameters))
+        for parameter, state in zip(parameters, states, strict=True):
+            if state.get("momentum_buffer") is None:
+                state["momentum_buffer"] = torch.zeros_like(parameter)
+        momentum = pieces(packed([state["momentum_buffer"] for state in states]))
+    lengths = list(map(torch.Tensor.numel, parameters[:-1]))
+    # torch rounds the elements behind a tensor's last full vector in another way, so they end a run
+    ends = [end for end, size in zip(accumulate(lengths), lengths, strict=True) if size % VECTOR]
 
     def step(index: int) -> None:
         (delta,) = scratch("gradient", 1, len(values[index]))
         gradient.put(index, delta)
-        buffers = momentum[index : index + 1]
-        torch._fused_sgd_([values[index]], [delta], buffers, is_first_step=False, **settings)
+        sizes = [stop - start for start, stop in pairwise([0, *ends, len(delta)])]
+        buffers = momentum[index].split(sizes) if momentum else ()
+        runs = values[index].split(sizes), delta.split(sizes), buffers
+        torch._fused_sgd_(*runs, is_first_step=False, **settings)
 
     return step
 

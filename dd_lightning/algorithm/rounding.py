@@ -11,13 +11,14 @@ of 4 bits share a byte, the first in its lower half.
 
 Rounding and decoding are here twice, with the same results. `PLAIN` is NumPy, and needs no
 preparation. The compiled ones pass over memory once and are several times as fast, but take a
-second to load. Two more compiled loops merge large tensors without decoding them.
+second to load. More compiled loops merge tensors without decoding them, and copy short runs.
 """
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from types import FunctionType
 from typing import NamedTuple
 
 import numpy as np
@@ -113,6 +114,7 @@ def for_full_rows(is_large: bool) -> Rounding:
 
 @functools.cache
 def _compiled() -> Rounding:
+    _compile(_copy_loop, _RUNS)
     return compile_rounding(_round_loop, _add_loop)
 
 
@@ -131,19 +133,25 @@ def compile_rounding(round_loop: Callable[..., None], add_loop: Callable[..., No
 
 
 @functools.cache
-def _compile(loop: Callable[..., None], *arrays: str) -> Callable[..., None]:
+def _compile(loop: Callable[..., None], *arrays: str, fuses: bool = False) -> Callable[..., None]:
     """One of the loops below as machine code. Other threads go on while it runs.
 
     They check no bounds: rows must be full, and as many in every array.
+
+    Args:
+        fuses: round a product and the sum that takes it only once.
     """
     import numba
 
+    if fuses:  # numba's cache tells functions apart by their names, and not by their options
+        loop = FunctionType(loop.__code__, loop.__globals__)
+        loop.__qualname__ += "_fused"
     types = f"void(int64, {', '.join(arrays)})"
-    jit = functools.partial(numba.njit, types, nogil=True, error_model="numpy")
+    options = {"nogil": True, "error_model": "numpy", "fastmath": fuses and {"contract"}}
     try:
-        return jit(cache=True)(loop)
+        return numba.njit(types, cache=True, **options)(loop)
     except Exception:  # no folder takes the cache, or a crash tore its file: compile without it
-        return jit()(loop)
+        return numba.njit(types, **options)(loop)
 
 
 def _round_loop(
@@ -211,19 +219,32 @@ def _add_loop(bits: int, grids: ndarray, codes: ndarray, base: ndarray, out: nda
 _STACKED = "uint32[:, ::1], uint8[:, :, ::1]"  # grids and codes of full rows, by tensor
 
 
-def multiply_rows(bits: int, grids: ndarray, codes: ndarray) -> ndarray:
-    """The inner products of all pairs of tensors, in float64. Within a row they are exact."""
-    found = np.zeros((len(grids), len(grids)))
-    _compile(_multiply_loop, _STACKED, "float64[:, ::1]")(bits, grids, codes, found)
+def multiply_rows(
+    bits: int, grids: ndarray, codes: ndarray, widths: ndarray, owners: ndarray
+) -> ndarray:
+    """The inner products of all pairs of tensors, in float64. Within a row they are exact.
+
+    Args:
+        widths: how many codes of each row count.
+        owners: to which matrix of the result each row adds, in ascending order.
+    """
+    found = np.zeros((owners[-1] + 1, len(grids), len(grids)))
+    multiply = _compile(_multiply_loop, _STACKED, "int64[::1], int64[::1], float64[:, :, ::1]")
+    multiply(bits, grids, codes, widths, owners, found)
     return found
 
 
-def sum_rows(bits: int, grids: ndarray, codes: ndarray, factors: ndarray, out: ndarray) -> None:
-    """Write sum(factor · tensor) into `out`."""
-    _compile(_sum_loop, _STACKED, "float64[::1], float32[:, ::1]")(bits, grids, codes, factors, out)
+def sum_rows(
+    bits: int, grids: ndarray, codes: ndarray, factors: ndarray, out: ndarray, fuses: bool = False
+) -> None:
+    """Write sum(factor · tensor) into `out`. It is summed in order, in the dtype of `factors`."""
+    arrays = f"{factors.dtype}[::1], float32[:, ::1]"
+    _compile(_sum_loop, _STACKED, arrays, fuses=fuses)(bits, grids, codes, factors, out)
 
 
-def _multiply_loop(bits: int, grids: ndarray, codes: ndarray, out: ndarray) -> None:
+def _multiply_loop(
+    bits: int, grids: ndarray, codes: ndarray, widths: ndarray, owners: ndarray, out: ndarray
+) -> None:
     steps, scales = np.empty((len(grids), ROW), int16), np.empty(len(grids))
     for row in range(grids.shape[1]):
         for one in range(len(grids)):
@@ -236,20 +257,26 @@ def _multiply_loop(bits: int, grids: ndarray, codes: ndarray, out: ndarray) -> N
                 for i in range(ROW // 2):  # in another order, which is the same for all
                     steps[one, i] = (codes[one, row, i] & 0x0F) - zero
                     steps[one, i + ROW // 2] = (codes[one, row, i] >> 4) - zero
+            if bits == 8:
+                steps[one, widths[row] :] = 0
+            elif widths[row] < ROW:
+                steps[one, (widths[row] + 1) // 2 : ROW // 2] = 0
+                steps[one, (widths[row] + ROW) // 2 :] = 0
             for other in range(one + 1):
                 total = int32(0)
                 for i in range(ROW):
                     total = int32(total + steps[one, i] * steps[other, i])
-                out[one, other] += total * scales[one] * scales[other]
-                out[other, one] = out[one, other]
+                out[owners[row], one, other] += total * scales[one] * scales[other]
+                out[owners[row], other, one] = out[owners[row], one, other]
 
 
 def _sum_loop(bits: int, grids: ndarray, codes: ndarray, factors: ndarray, out: ndarray) -> None:
     whole = np.empty(ROW, uint8)
     pairs = whole.view(uint16)
+    total = np.empty(ROW, factors.dtype)
     for row in range(len(out)):
         for i in range(ROW):
-            out[row, i] = 0
+            total[i] = 0
         for one in range(len(grids)):
             if bits == 8:
                 for i in range(ROW):
@@ -258,7 +285,37 @@ def _sum_loop(bits: int, grids: ndarray, codes: ndarray, factors: ndarray, out: 
                 for i in range(ROW // 2):
                     pairs[i] = (codes[one, row, i] | codes[one, row, i] << 4) & 0x0F0F
             scale = uint32(grids[one, row] & SCALE_BITS).view(float32)
-            zero, factor = float32(grids[one, row] & ZERO_BITS), float32(factors[one])
+            zero, factor = float32(grids[one, row] & ZERO_BITS), factors[one]
             for i in range(ROW):
                 # in this order: scale · factor may overflow where the row is all zeros
-                out[row, i] += (float32(whole[i]) - zero) * scale * factor
+                total[i] += (float32(whole[i]) - zero) * scale * factor
+        for i in range(ROW):
+            out[row, i] = total[i]
+
+
+# --------------------------------------------------------------------- short runs
+
+_RUNS = "uint8[::1], uint8[::1], int64[:, ::1]"
+
+
+def copy_runs(source: ndarray, target: ndarray, runs: ndarray, unit: int = 1) -> None:
+    """Copy between contiguous arrays.
+
+    Args:
+        runs: a row for each, with its start in `source`, its start in `target`, and its length.
+        unit: the bytes in which those are counted.
+    """
+    source, target = source.reshape(-1).view(uint8), target.reshape(-1).view(uint8)
+    if _compiled.cache_info().currsize:
+        _compile(_copy_loop, _RUNS)(unit, source, target, runs)
+        return
+    for start, place, length in (unit * runs).tolist():
+        target[place : place + length] = source[start : start + length]
+
+
+def _copy_loop(unit: int, source: ndarray, target: ndarray, runs: ndarray) -> None:
+    for run in range(len(runs)):
+        given = source[unit * runs[run, 0] :][: unit * runs[run, 2]]
+        room = target[unit * runs[run, 1] :][: unit * runs[run, 2]]
+        for i in range(min(len(given), len(room))):
+            room[i] = given[i]

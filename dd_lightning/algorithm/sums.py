@@ -8,6 +8,7 @@ results are the same to the last bit with any number of threads.
 from __future__ import annotations
 
 import contextlib
+import functools
 import mmap
 import sys
 import threading
@@ -37,9 +38,49 @@ _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
-def pieces(tensor: Tensor) -> tuple[Tensor, ...]:
+class Joined:
+    """Flat tensors that stand for their concatenation, which is one piece at most.
+
+    They are copied together only when that piece is read.
+    """
+
+    def __init__(self, runs: list[Tensor]) -> None:
+        self.runs = runs
+        self._sizes = list(map(Tensor.numel, runs))
+        self.shape = torch.Size([sum(self._sizes)])
+        self.dtype = functools.reduce(torch.promote_types, {run.dtype for run in runs})
+
+    def __getitem__(self, index: int) -> Tensor:
+        if index:
+            raise IndexError(index)
+        return torch.cat(self.runs)
+
+    def __setitem__(self, index: int, piece: Tensor) -> None:
+        torch._foreach_copy_(self.runs, piece.split(self._sizes))
+
+
+def pieces(tensor: Tensor | Joined) -> tuple[Tensor, ...] | Joined:
     """Views of `PIECE` elements each, in row order; the last one may be shorter."""
-    return tensor.detach().reshape(-1).split(PIECE)
+    if isinstance(tensor, Joined):
+        return tensor
+    flat = tensor.detach().reshape(-1)
+    return flat.split(PIECE) if flat.numel() > PIECE else (flat,)
+
+
+def fill(parts: tuple[Tensor, ...] | Joined, index: int, put: Callable[[int, Tensor], Any]) -> None:
+    """Let `put` write one of a tensor's `pieces`."""
+    if isinstance(parts, Joined):
+        put(index, piece := torch.empty(parts.shape, dtype=parts.dtype))
+        parts[index] = piece
+    else:
+        put(index, parts[index])
+
+
+def as_tensor(tensor: Tensor | Joined | Source) -> Tensor:
+    """Return a tensor as it is, and anything else as a new one."""
+    if isinstance(tensor, Joined):
+        return tensor[0]
+    return tensor if isinstance(tensor, Tensor) else computed(tensor)
 
 
 def large_empty(numel: int, dtype: torch.dtype = torch.float32) -> Tensor:
@@ -95,10 +136,10 @@ def _take_spare(num_bytes: int) -> np.ndarray | None:
 def scratch(use: str, rows: int, numel: int, dtype: torch.dtype = torch.float32) -> Tensor:
     """A matrix to compute in. It is the same memory whenever this thread asks for that `use`."""
     held = vars(_of_thread)
-    if (use, dtype) not in held or len(held[use, dtype]) < rows * numel:
+    if (use, dtype) not in held or held[use, dtype].numel() < rows * numel:
         with torch.inference_mode(False):
             held[use, dtype] = torch.empty(rows * numel, dtype=dtype)
-    return held[use, dtype][: rows * numel].view(rows, numel)
+    return held[use, dtype].as_strided((rows, numel), (numel, 1))
 
 
 def each_piece(numel: int, work: Callable[[int], _Result], threads: int = 1) -> Iterator[_Result]:
@@ -118,7 +159,7 @@ def in_threads(
 
 
 class Rounded(NamedTuple):
-    """The full rows of a tensor, as `rounding.py` makes them."""
+    """The full rows of a tensor, or all rows of a bundle, as `rounding.py` makes them."""
 
     bits: int
     grids: np.ndarray
@@ -142,7 +183,7 @@ class Source(Protocol):
 class Whole:
     """A tensor as it is."""
 
-    def __init__(self, tensor: Tensor) -> None:
+    def __init__(self, tensor: Tensor | Joined) -> None:
         self.shape, self.dtype = tensor.shape, compute_dtype(tensor)
         self._pieces = pieces(tensor)
 
@@ -150,21 +191,28 @@ class Whole:
         out.copy_(self._pieces[index])
 
 
-def as_source(tensor: Tensor | Source) -> Source:
+def as_source(tensor: Tensor | Joined | Source) -> Source:
     """A tensor as one that is computed piece by piece."""
-    return Whole(tensor) if isinstance(tensor, Tensor) else tensor
+    return Whole(tensor) if isinstance(tensor, Tensor | Joined) else tensor
 
 
 class Difference:
     """One tensor minus another of its shape; and `more` added, where it is given."""
 
-    def __init__(self, tensor: Tensor, other: Tensor, more: Tensor | None = None) -> None:
+    def __init__(
+        self, tensor: Tensor | Joined, other: Tensor | Joined, more: Tensor | Joined | None = None
+    ) -> None:
         self.shape, self.dtype = tensor.shape, compute_dtype(tensor, other)
         given = (tensor, other) if more is None else (tensor, other, more)
-        self.terms = [term.detach().contiguous().view(-1) for term in given]
+        self.dtypes = [term.dtype for term in given]
+        self._terms = list(map(pieces, given))
+
+    def terms(self, index: int) -> list[Tensor]:
+        """This piece of each of the tensors."""
+        return [term[index].contiguous() for term in self._terms]
 
     def put(self, index: int, out: Tensor) -> None:
-        piece, other, *more = (term[index * PIECE : (index + 1) * PIECE] for term in self.terms)
+        piece, other, *more = self.terms(index)
         if piece.dtype == out.dtype:
             torch.sub(piece, other, out=out)
         else:
@@ -186,11 +234,12 @@ def products(sources: Sequence[Source], threads: int = 1, *, exact: bool = False
         exact: multiply in float64. Otherwise large float32 tensors are multiplied in float32, with
             errors below 1e-6 of the product of the lengths.
     """
-    dtype = _work_dtype(sources, exact)
+    dtype = torch.float64 if exact else _work_dtype(sources, sources[0].shape.numel())
 
     def multiply(index: int) -> Tensor:
-        if stacked := _stacked(sources, index):
-            return torch.from_numpy(multiply_rows(*stacked))
+        if rounded := _stacked(sources, index):
+            widths = np.full(rounded.grids.shape[1], ROW)
+            return torch.from_numpy(multiply_rows(*rounded, widths, 0 * widths)[0])
         return _products_of(_rows_of(sources, index, dtype))
 
     found = torch.zeros(len(sources), len(sources), dtype=torch.float64)
@@ -202,17 +251,25 @@ def products(sources: Sequence[Source], threads: int = 1, *, exact: bool = False
 
 
 class WeightedSum:
-    """sum(factor · tensor), of tensors of one shape."""
+    """sum(factor · tensor), of tensors of one shape.
 
-    def __init__(self, sources: Sequence[Source], factors: Sequence[float]) -> None:
+    Args:
+        numel: of a bundle's tensors, where the sources are bundles. It decides the precision.
+    """
+
+    def __init__(
+        self, sources: Sequence[Source], factors: Sequence[float], numel: int | None = None
+    ) -> None:
         self.shape, self.dtype = sources[0].shape, compute_dtype(*sources)
         self._sources, self._factors = sources, np.array(factors, np.float64)
+        self._numel = numel or self.shape.numel()
 
     def put(self, index: int, out: Tensor) -> None:
-        if out.dtype == torch.float32 and (stacked := _stacked(self._sources, index)):
-            sum_rows(*stacked, self._factors, out.numpy().reshape(-1, ROW))
+        is_large = self._numel >= PIECE and out.dtype == torch.float32
+        if is_large and (rounded := _stacked(self._sources, index)):
+            sum_rows(*rounded, self._factors.astype(np.float32), out.numpy().reshape(-1, ROW))
             return
-        rows = _rows_of(self._sources, index, _work_dtype(self._sources))
+        rows = _rows_of(self._sources, index, _work_dtype(self._sources, self._numel))
         factors = torch.from_numpy(self._factors).to(rows.dtype)
         if self._factors.tolist() == [1.0]:  # exactly that one, were it infinite
             out.copy_(rows[0])
@@ -248,17 +305,20 @@ def _stacked(sources: Sequence[Source], index: int) -> Rounded | None:
     numel = sources[0].shape.numel()
     if numel < PIECE or min(numel, (index + 1) * PIECE) % ROW:
         return None
+    return stacked(sources, slice(index * PIECE // ROW, (index + 1) * PIECE // ROW))
+
+
+def stacked(sources: Sequence[Source], rows: slice = slice(None)) -> Rounded | None:
+    """These rows of all sources, if they are rounded alike."""
     each = [getattr(source, "rounded", None) for source in sources]
     if not all(each) or len({one.bits for one in each}) > 1:
         return None
-    rows = slice(index * PIECE // ROW, (index + 1) * PIECE // ROW)
     grids = np.array([one.grids[rows] for one in each])
     return Rounded(each[0].bits, grids, np.array([one.codes[rows] for one in each]))
 
 
-def _work_dtype(sources: Sequence[Source], exact: bool = False) -> torch.dtype:
-    is_small = sources[0].shape.numel() <= SMALL
-    return torch.float64 if exact or is_small else compute_dtype(*sources)
+def _work_dtype(sources: Sequence[Source], numel: int) -> torch.dtype:
+    return torch.float64 if numel <= SMALL else compute_dtype(*sources)
 
 
 def _products_of(piece: Tensor) -> Tensor:

@@ -8,6 +8,7 @@ and nothing else (`dd_lightning/README.md`).
 
 from __future__ import annotations
 
+from collections import UserDict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
@@ -531,7 +532,7 @@ class Contribution:
     anchor: Mapping[str, Tensor] | None = None
     reference: Mapping[str, Tensor] | None = None
     owed: Mapping[str, Tensor] | None = None
-    left_out: dict[str, Tensor] = field(default_factory=dict)
+    left_out: UserDict[str, Tensor] = field(default_factory=UserDict)
     learner: str = ""
     incarnation: str = ""
     arrived_s: float = 0.0

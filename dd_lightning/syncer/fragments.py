@@ -34,6 +34,7 @@ from dd_lightning.transport.payload import (
     PayloadCodec,
     PayloadError,
     encode_values,
+    is_16_bit,
     require_finite,
 )
 from dd_lightning.transport.syncer_channel import SyncerChannel
@@ -144,7 +145,7 @@ class StoredFragments:
         data: Any,
         layout: Layout,
         algorithm: AlgorithmConfig,
-    ) -> dict[str, Tensor | Opened]:
+    ) -> Mapping[str, Tensor | Opened]:
         """Return the tensors of a contribution, as it came, or of version 0.
 
         Raises:
@@ -161,7 +162,7 @@ class StoredFragments:
         values = self._codec.open(header.fragment, header.payload, data, whole=is_whole)
         require_finite(values)
         # a model may mix dtypes: one 16-bit tensor is enough to need older versions
-        self.keeps_versions |= any(tensor.dtype.itemsize == 2 for tensor in values.values())
+        self.keeps_versions |= any(map(is_16_bit, {part.dtype for part in header.payload.parts}))
         return values
 
     def set_initial(
@@ -189,7 +190,7 @@ class StoredFragments:
         """Return the merger of a checkpoint's weights or, without one, of the first weights."""
         values: dict[str, Tensor] = {} if restored is None else restored.values
         for published in self.published.values():
-            values |= published.values
+            values |= published.values.views()
         merger = Merger(
             Theta(layout, values),
             config.algorithm,

@@ -9,8 +9,10 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache
+from itertools import filterfalse
 from typing import Any
 
 import msgspec
@@ -21,13 +23,24 @@ from torch.optim import Optimizer
 from torch.utils.data import IterableDataset
 
 from dd_lightning.algorithm import MergeContext, weighted_average
+from dd_lightning.algorithm.bundles import (
+    Bundle,
+    Bundled,
+    Chained,
+    bundles_of,
+    joined,
+    packed,
+    products_in,
+)
 from dd_lightning.algorithm.checks import MERGE_RULES, resolve
 from dd_lightning.algorithm.merge import (
     MergedFragment,
     Move,
     WhitenedAverage,
+    among,
     merge_buffers,
     merge_fragment,
+    merges_bundles,
     spectral_vectors,
 )
 from dd_lightning.algorithm.merge_context import asks_for_context
@@ -37,7 +50,7 @@ from dd_lightning.algorithm.outer import (
     measure_step,
     step_in_pieces,
 )
-from dd_lightning.algorithm.sums import Source, computed, products
+from dd_lightning.algorithm.sums import Source, as_source, computed
 from dd_lightning.crash_points import reach
 from dd_lightning.protocol.actions import Merge, MergeResult, WriteCheckpoint
 from dd_lightning.protocol.config import AUTO, AlgorithmConfig, SyncerConfig
@@ -84,6 +97,12 @@ class Theta:
                 value = torch.empty(info.shape, dtype=torch.float32)  # in row order, for `pieces`
                 value.copy_(values[info.name].detach().reshape(info.shape))
                 self._place(info.name, value, not info.is_trained)
+        trained = {info.name for info in layout.tensors if info.is_trained}
+        self.parameters: list[dict[str, Any]] = [
+            {name: self.by_name[name] for name in names if name in trained and name in values}
+            for names in layout.fragments
+        ]
+        """Of each fragment, in name order."""
 
     def fragment(self, index: int) -> dict[str, Tensor]:
         """Tensors of a fragment by name; its parameters are `nn.Parameter`, the others buffers."""
@@ -181,7 +200,12 @@ class Merger:
         self._codec.warm_up()
         self.published = dict(sorted((published or {}).items()))
         own = fragments_of(part, len(versions))
+        self._bundles = {
+            index: bundles_of(theta.parameters[index], layout.averaged) for index in own
+        }
         for index in own:
+            for bundle in self._bundles[index] if self._steps_in_pieces else ():
+                packed([theta.by_name[name] for name in bundle.names])
             if index in self.published:
                 continue
             version = versions[index]
@@ -202,7 +226,8 @@ class Merger:
         """What learners hold by name; None: Θ itself."""
         if not self._codec.makes_up:
             return None
-        return {name: v for one in self.published.values() for name, v in one.values.items()}
+        views = [published.values.views() for published in self.published.values()]
+        return {name: view for of_fragment in views for name, view in of_fragment.items()}
 
     def merge(self, job: Merge, optimizer: Optimizer) -> Merged:
         """Do `job`; other fragments' parameters and optimizer state are not touched.
@@ -218,11 +243,10 @@ class Merger:
         if self._is_auto and job.rule:
             self._rule = rule_of(job)
         before, theta = self.published[job.fragment], self.theta.fragment(job.fragment)
-        parameters = {name: t for name, t in theta.items() if isinstance(t, nn.Parameter)}
-        values = before.values
-        held = {name: values[name] for name in parameters}
-        everyone, rejected = self._candidates(job, values, parameters)
-        compared = self._compare(everyone, parameters)
+        parameters, values = self.theta.parameters[job.fragment], before.values
+        bundles = self._bundles_of(job)
+        everyone, rejected = self._candidates(job, bundles)
+        compared = self._compare(everyone, bundles)
         findings = screen(self.guard, job, everyone, values, self._sync_every, before.version[1])
         rejected |= {learner: one.reason for learner, one in findings.items()}
         evidence = tuple((learner, one.evidence) for learner, one in findings.items())
@@ -234,7 +258,7 @@ class Merger:
         candidates = [one for one in everyone if one.learner not in findings]
         weighty = [one for one in candidates if one.contribution.weight > 0]
         order = [index for index, one in enumerate(everyone) if one in weighty]
-        compared = {name: matrix[order][:, order] for name, matrix in compared.items()}
+        compared = {name: among(matrix, order) for name, matrix in compared.items()}
         agreement, cosine, outer_norm, gradients = None, None, 0.0, {}
         staleness = {
             # merges between the base and this one; those undone by a restore do not count
@@ -248,20 +272,22 @@ class Merger:
             staleness=tuple(staleness[candidate.learner] for candidate in weighty),
         )
         if weighty and job.reanchor:
-            self._reanchor(weighty, parameters, held)
+            self._reanchor(weighty, parameters, values)
             for parameter in () if job.keeps_momentum else parameters.values():
                 optimizer.state.pop(parameter, None)  # an absent buffer is one of zeros
         elif weighty:
-            weighty, compared = fit_own_work(weighty, compared, job, self._algorithm)
+            apart = cache(lambda: self._measure_apart(job, everyone, bundles))
+            weighty, compared = fit_own_work(weighty, compared, job, self._algorithm, apart)
             weighty = by_shares(weighty, self._algorithm)
-            merged = self._merged(weighty, compared, context)
-            gradients, agreement, cosine, outer_norm = merged
+            merged = self._merged(weighty, compared, context, bundles)
+            _, agreement, cosine, outer_norm = merged
+            gradients = _rejoined(merged.gradients, self._bundles[job.fragment], bundles)
             if self._algorithm.outer.get("momentum") == AUTO:
                 weights = [one.contribution.weight for one in weighty]
                 whitened = isinstance(self._rule, WhitenedAverage)
                 momentum = auto_momentum(weights, job.version[1], whitened)
                 optimizer.param_groups[0]["momentum"] = momentum
-        outer_step = measure_step(optimizer, parameters, gradients)
+        outer_step = measure_step(optimizer, parameters, _of_largest(gradients))
         steps = self._step(optimizer, parameters, gradients, context)
         if weighty:
             self.theta.put_buffers(_merged_buffers(weighty, theta, values))
@@ -271,7 +297,7 @@ class Merger:
             published = before.next(
                 job.version, theta, self._most_older(), steps, self._threads, job.downloads
             )
-            if job.reanchor and size_of(values.values()) > SHRUNK * size_of(theta.values()):
+            if job.reanchor and size_of(values) > SHRUNK * size_of(theta):
                 whole = encode_values(theta)  # a rounded change would leave much of the old values
                 published = replace(published, whole=whole, older=(), copies=Copies())
         if weighty:
@@ -302,60 +328,95 @@ class Merger:
             return KEPT_CHANGES
         return KEPT_VERSIONS - 1 if self._codec.sends_deltas or self._keep_versions() else 0
 
+    def _bundles_of(self, job: Merge) -> list[Bundle]:
+        """Return the bundles in which a job's contributions are merged.
+
+        Tensors stay apart if the rule or the codec needs that, or if their dtypes differ.
+        """
+        can_share = merges_bundles(self._rule) and self._codec.takes_bundles and not job.reanchor
+
+        def is_one(contribution: Contribution, bundle: Bundle) -> bool:
+            if isinstance(contribution.values, Bundled):
+                return contribution.values.make(bundle) is not None
+            return len(bundles_of({name: contribution.values[name] for name in bundle.names})) == 1
+
+        found = []
+        for bundle in self._bundles[job.fragment]:
+            stays = can_share and all(is_one(sent, bundle) for sent in job.contributions)
+            found += [bundle] if stays else bundle.apart()
+        return sorted(found, key=lambda bundle: bundle.names[0])
+
     def _candidates(
-        self, job: Merge, held: Mapping[str, Tensor], parameters: Collection[str]
+        self, job: Merge, bundles: Sequence[Bundle]
     ) -> tuple[list[Candidate], dict[str, str]]:
         candidates, rejected = [], {}
         for one in job.contributions:
             unfrozen = one.header.payload.unfrozen
-            moves = self._moves(job, one, held, [*parameters, *unfrozen])
+            moves = self._moves(job, one, bundles, unfrozen)
             if moves is None:
                 rejected[one.learner] = UNKNOWN_BASE
             else:
                 of_unfrozen = {name: moves.pop(name) for name in unfrozen}
-                candidates.append(Candidate(one, moves, of_unfrozen))
+                trained = self.theta.parameters[job.fragment]
+                others = filterfalse(trained.__contains__, one.values)
+                rest = {name: one.values[name] for name in others}
+                candidates.append(Candidate(one, trained, moves, of_unfrozen, rest))
         return candidates, rejected
 
-    def _compare(
-        self, candidates: list[Candidate], parameters: Mapping[str, Tensor]
-    ) -> dict[str, Tensor]:
-        """Inner products of all outer gradients, by parameter; sets their norms."""
+    def _compare(self, candidates: list[Candidate], bundles: Sequence[Bundle]) -> dict[str, Tensor]:
+        """Inner products of all outer gradients, by bundle and parameter; sets their norms."""
         if not candidates:
             return {}
-        compared = {
-            name: products([one.moves[name] for one in candidates], self._threads)
-            for name in sorted(parameters)
-        }
-        squares = sum(matrix.diag() for matrix in compared.values())
+        compared = {}
+        for bundle in bundles:
+            moves = [one.moves[bundle.names[0]] for one in candidates]
+            found = products_in(bundle, moves, self._threads, compiled=self._codec.is_compiled)
+            compared[bundle.names[0]] = found
+        squares = sum(matrices.sum(0).diag() for matrices in compared.values())
         for index, one in enumerate(candidates):
             one.norm = math.sqrt(float(squares[index])) if compared else 0.0
         return compared
+
+    def _measure_apart(
+        self, job: Merge, candidates: list[Candidate], bundles: Sequence[Bundle]
+    ) -> None:
+        apart = [lone for bundle in bundles for lone in bundle.apart()]
+        if len(apart) > len(bundles):
+            apart.sort(key=lambda lone: lone.names)
+            again, _ = self._candidates(job, apart)
+            self._compare(again, apart)
+            for candidate, measured in zip(candidates, again, strict=True):
+                candidate.norm = measured.norm
 
     def _moves(
         self,
         job: Merge,
         contribution: Contribution,
-        held: Mapping[str, Tensor],
-        names: Sequence[str],
+        bundles: Sequence[Bundle],
+        unfrozen: Sequence[str],
     ) -> dict[str, Move] | None:
-        """v of each of these; None: a delta whose base is not kept."""
-        header, values = contribution.header, contribution.values
-        newest = self.published[job.fragment]
-        if header.bits or header.base == newest.version:
-            # with the same objects, v is bitwise the learner's own difference
-            base = {**held, **start_of_work(contribution, newest, job)}
+        """v of each of these, by its first name; None: a delta whose base is not kept."""
+        header, newest = contribution.header, self.published[job.fragment]
+        held = newest.values
+        if is_newest := header.bits or header.base == newest.version:
+            base = start_of_work(contribution, newest, job) or held
         else:
             base = newest.at(header.base)
         is_delta = header.payload.kind == "delta"
-        if is_delta and (base is None or any(name not in base for name in names)):
+        known = held if is_newest else base
+        if is_delta and (known is None or any(name not in known for name in unfrozen)):
             return None
         moves = {}
-        for name in names:
+        for bundle in (*bundles, *(Bundle({name: held.shapes[name]}) for name in unfrozen)):
+            current, sent = held.make(bundle), joined(contribution.values, bundle)
             # Values travel in the learner's own dtype, tensor by tensor: models mix them. A 16-bit
             # learner whose base is gone has moved far more than the rounding of its base.
-            anchored = base is not None and (is_delta or values[name].dtype.itemsize == 2)
-            anchor = base[name] if anchored else None
-            moves[name] = Move(held[name], values[name], anchor, is_delta=is_delta)
+            anchor = None
+            if base is not None and (is_delta or sent.dtype.itemsize == 2):
+                # with the same object, v is bitwise the learner's own difference
+                is_current = base is held or bundle.names[0] not in base
+                anchor = current if is_current else joined(base, bundle)
+            moves[bundle.names[0]] = Move(current, sent, anchor, is_delta=is_delta)
         return moves
 
     def _merged(
@@ -363,6 +424,7 @@ class Merger:
         candidates: list[Candidate],
         compared: Mapping[str, Tensor],
         context: MergeContext,
+        bundles: Sequence[Bundle],
     ) -> MergedFragment:
         merged = merge_fragment(
             [one.moves for one in candidates],
@@ -372,6 +434,8 @@ class Merger:
             compared=compared,
             threads=self._threads,
             context=context,
+            bundles={bundle.names[0]: bundle for bundle in bundles if not bundle.is_lone},
+            compiled=self._codec.is_compiled,
         )
         return merged._replace(norm=candidates[0].norm) if len(candidates) == 1 else merged
 
@@ -379,23 +443,30 @@ class Merger:
         self,
         optimizer: Optimizer,
         parameters: Mapping[str, nn.Parameter],
-        gradients: Mapping[str, Source],
+        gradients: Mapping[Bundle, Source],
         context: MergeContext,
     ) -> Steps:
         """The outer step; returns what of it is left to the pass that makes the new version."""
         if self._steps_in_pieces:
-            optimizer.step()
+            (group,) = optimizer.param_groups
+            everything, group["params"] = group["params"], []  # it would look at each of them
+            try:
+                optimizer.step()
+            finally:
+                group["params"] = everything
             return {
-                name: step_in_pieces(optimizer, parameters[name], gradient)
-                for name, gradient in gradients.items()
+                bundle: step_in_pieces(optimizer, [*map(parameters.get, bundle.names)], gradient)
+                for bundle, gradient in gradients.items()
             }
-        for name, gradient in gradients.items():
-            parameters[name].grad = computed(gradient, self._threads, torch.float32)
+        for bundle, gradient in gradients.items():
+            whole = computed(gradient, self._threads, torch.float32)
+            for name, view in bundle.views(whole).items():
+                parameters[name].grad = view if bundle.is_lone else view.clone()
         own = getattr(optimizer, "optimizer", optimizer)  # Lightning wraps it.
         asked: dict[str, Any] = {"context": context} if asks_for_context(own.step) else {}
         optimizer.step(**asked)
-        for name in gradients:
-            parameters[name].grad = None
+        for parameter in parameters.values():
+            parameter.grad = None
         return {}
 
     def _reanchor(
@@ -411,6 +482,33 @@ class Merger:
                 parameter.copy_(weighted_average(values, weights))
 
 
+def _rejoined(
+    gradients: Mapping[str, Source], bundles: Sequence[Bundle], as_merged: Sequence[Bundle]
+) -> dict[Bundle, Source]:
+    """Return the gradient of each bundle, also of those whose tensors were merged apart."""
+    whole = set(as_merged)
+    return {
+        bundle: gradients[bundle.names[0]]
+        if bundle in whole
+        else Chained(bundle, [gradients[name] for name in bundle.names])
+        for bundle in bundles
+    }
+
+
+def _of_largest(gradients: Mapping[Bundle, Source]) -> dict[str, Source]:
+    """Return the gradient of the first among the largest tensors, if there is any."""
+    if not gradients:
+        return {}
+    bundle = max(gradients, key=lambda bundle: max(bundle.sizes))
+    index = bundle.sizes.index(max(bundle.sizes))
+    if bundle.is_lone:
+        return {bundle.names[index]: gradients[bundle]}
+    flat = computed(gradients[bundle], dtype=torch.float32)
+    return {
+        bundle.names[index]: as_source(flat[sum(bundle.sizes[:index]) :][: bundle.sizes[index]])
+    }
+
+
 def _merged_buffers(
     candidates: list[Candidate],
     theta: Mapping[str, Tensor],
@@ -421,9 +519,8 @@ def _merged_buffers(
     Where differences came, Θ moves by their average: what rounding has left out stays in it.
     """
     moved = {name for one in candidates for name in one.unfrozen}
-    others = moved.union(candidates[0].moves)
     values = [
-        {name: value for name, value in one.contribution.values.items() if name not in others}
+        {name: value for name, value in one.others.items() if name not in moved}
         for one in candidates
     ]
     weights = [one.contribution.weight for one in candidates]
@@ -558,7 +655,7 @@ class SyncerModule(LightningModule):
         if isinstance(job, Merge):
             reach("merge.begun")
             optimizer: Any = self.optimizers()
-            replaced = self.merger.published[job.fragment].values.values()
+            replaced = [self.merger.published[job.fragment].values.flat]
             self._before_change(self._changed_by(job, optimizer), replaced)
             merged = self.merger.merge(job, optimizer)
             reach("merge.done")

@@ -7,7 +7,7 @@ scaled to the length of one round's work, and weighs no more than that.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -16,7 +16,8 @@ from msgspec import structs
 from torch import Tensor
 
 from dd_lightning.algorithm import contribution_weight
-from dd_lightning.algorithm.sums import Scaled, Source, pieces
+from dd_lightning.algorithm.bundles import Bundled
+from dd_lightning.algorithm.sums import Joined, Scaled, pieces
 from dd_lightning.protocol.actions import Merge
 from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import Contribution, ContributionHeader
@@ -25,13 +26,14 @@ from dd_lightning.transport.versions import Published
 
 KEPT_SQUARE = {1: 0.64, 2: 0.88, 4: 1.0}  # of normal numbers' squared length, by the bits
 MOST_LENGTH = 1.5  # times the longest upload of a learner that needs no help
+NEARLY = 0.9999  # leaves room for the rounding of a norm
 SLOWEST = 8  # A learner with fewer than one in so many steps gets less than its share.
 
 
 class _Halfway:
     """The mean of two tensors, computed piece by piece."""
 
-    def __init__(self, first: Tensor, other: Tensor) -> None:
+    def __init__(self, first: Tensor | Joined, other: Tensor | Joined) -> None:
         self.shape = first.shape
         self.dtype = first.dtype
         self._first = pieces(first)
@@ -41,8 +43,8 @@ class _Halfway:
         torch.lerp(self._first[index], self._other[index], 0.5, out=out)
 
 
-def start_of_work(upload: Contribution, newest: Published, job: Merge) -> dict[str, Source]:
-    """Return the tensors that an upload is added to, where they are not the newest version's.
+def start_of_work(upload: Contribution, newest: Published, job: Merge) -> Bundled | None:
+    """Return the tensors that an upload is added to, if they are not the newest version's.
 
     A coarse copy lacks a part of the last merges, which later downloads bring. If rounds are rare,
     its learners meanwhile make much of that progress again, and it would enter the model twice. So
@@ -52,11 +54,12 @@ def start_of_work(upload: Contribution, newest: Published, job: Merge) -> dict[s
     header = upload.header
     assert isinstance(header, ContributionHeader)
     if not (job.stretch > 1 and copy and header.bits and header.base == newest.version):
-        return {}
+        return None
     main = newest.values
-    return {
-        name: _Halfway(main[name], coarse) for name, coarse in newest.codec.tensors(copy).items()
-    }
+    coarse = newest.codec.tensors(copy)
+    return Bundled(
+        coarse.shapes, coarse.bundles, lambda part: _Halfway(main.make(part), coarse.make(part))
+    )
 
 
 def fit_own_work(
@@ -64,8 +67,14 @@ def fit_own_work(
     compared: Mapping[str, Tensor],
     job: Merge,
     algorithm: AlgorithmConfig,
+    measure_apart: Callable[[], None],
 ) -> tuple[list[Candidate], dict[str, Tensor]]:
-    """Return the candidates as they are merged, and their inner products by parameter."""
+    """Return the candidates as they are merged, and their inner products by parameter.
+
+    Args:
+        measure_apart: sets the candidates' norms anew, tensor by tensor. It is called once before
+            a norm enters the weights, whose last bit must not depend on bundles.
+    """
     peers = [candidate for candidate in candidates if not candidate.header.bits]
     if len(peers) == len(candidates):
         return list(candidates), dict(compared)
@@ -73,7 +82,10 @@ def fit_own_work(
     # a learner that has only just joined is no measure of a round's work
     peers = [peer for peer in peers if peer.header.final or 2 * peer.header.steps >= planned]
     usual_steps = max((peer.header.steps for peer in peers), default=planned)
-    most_norm = MOST_LENGTH * max((peer.norm for peer in peers), default=0.0) or math.inf
+
+    def most_norm() -> float:
+        return MOST_LENGTH * max((peer.norm for peer in peers), default=0.0) or math.inf
+
     fitted = list(candidates)
     factors = torch.ones(len(candidates), dtype=torch.float64)
     for index, candidate in enumerate(candidates):
@@ -83,7 +95,9 @@ def fit_own_work(
         steps = min(header.steps, usual_steps)
         kept = KEPT_SQUARE[header.bits]
         factor = math.sqrt(steps / header.steps / kept)  # a random walk grows with the root
-        factor = min(factor, most_norm / candidate.norm) if candidate.norm else 1.0
+        if factor * candidate.norm > NEARLY * most_norm():
+            measure_apart()
+        factor = min(factor, most_norm() / candidate.norm) if candidate.norm else 1.0
         factors[index] = factor
         tokens = max(1, header.tokens * steps // header.steps)
         weight = contribution_weight(

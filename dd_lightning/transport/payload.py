@@ -8,10 +8,12 @@ what does not hold is refused whole. Tensors may stay encoded until they are nee
 from __future__ import annotations
 
 import copy
-import functools
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache, cached_property, partial
+from itertools import repeat
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -21,6 +23,15 @@ import xxhash
 from torch import Tensor
 
 from dd_lightning.algorithm import Codec, outer_gradient
+from dd_lightning.algorithm.bundles import (
+    Bundle,
+    Bundled,
+    Flat,
+    by_name,
+    each_bundle,
+    joined,
+    runs_of,
+)
 from dd_lightning.algorithm.checks import CODECS, resolve
 from dd_lightning.algorithm.codecs import (
     BFloat16Codec,
@@ -31,15 +42,18 @@ from dd_lightning.algorithm.codecs import (
     codec_of_uploads,
     dtype_from_name,
     dtype_name,
+    takes_bundles,
     works_in_pieces,
 )
 from dd_lightning.algorithm.keyframes import KeyframeCodec
 from dd_lightning.algorithm.sums import (
     PIECE,
     Difference,
+    Joined,
     as_source,
+    as_tensor,
     computed,
-    each_piece,
+    fill,
     in_threads,
     large_empty,
     pieces,
@@ -58,6 +72,7 @@ from dd_lightning.protocol.messages import (
 )
 from dd_lightning.protocol.safeguards.guard import NON_FINITE
 from dd_lightning.transport.extra import check_extra
+from dd_lightning.transport.tables import RAW, Table
 
 BYTE_COUNT = "byte count"
 CHECKSUM = "checksum"
@@ -68,9 +83,11 @@ CHANGE = "change"  # kind of a payload: from one version of Θ to the next
 
 WIDEST_BYTES = 8  # of an element: float64
 
-_RAW, _ROUNDED = NoCodec(), Int8Codec()
-Steps = Mapping[str, Callable[[int], None]]
-"""For tensors that are still to move, by name: what moves the piece with a given index."""
+MOST_TABLES = 8  # for each fragment; learners may send other buffers in each round
+
+_ROUNDED, _KEYFRAME = Int8Codec(), KeyframeCodec()
+Steps = Mapping[Bundle, Callable[[int], None]]
+"""For bundles that are still to move: what moves the piece with a given index."""
 
 
 class PayloadError(ValueError):
@@ -92,17 +109,7 @@ class Encoded:
 
     def tensors(self, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Tensor]:
         """Views (not copies) of the float32 tensors that `encode_values` put in."""
-        found, start = {}, 0
-        flat = torch.frombuffer(self.data, dtype=torch.float32) if self.data.nbytes else None
-        for part in self.payload.parts:
-            whole = (
-                torch.empty(0, dtype=torch.float32)
-                if flat is None
-                else flat[start : start + part.length]
-            )
-            found[part.name] = whole.view(shapes[part.name])
-            start += part.length
-        return found
+        return Table(self.payload.parts, shapes).tensors(self.data).views()
 
 
 def described(
@@ -127,47 +134,71 @@ def described(
     return Encoded(payload, view)
 
 
-def encode_values(
-    tensors: Mapping[str, Tensor], steps: Steps | None = None, threads: int = 1
-) -> Encoded:
+def encode_values(tensors: Mapping[str, Tensor], threads: int = 1) -> Encoded:
     """Float32 values in name order, copied once: later changes of the tensors do not show."""
-    makers = {name: _copying(tensor) for name, tensor in tensors.items()}
-    return _made(tensors, makers, steps, threads)
+    shapes = tensors.shapes if isinstance(tensors, Bundled) else _shapes_of(tensors)
+    return _copied(Table(_float32_parts(tensors, shapes), shapes), tensors, None, threads)
 
 
-Maker = Callable[[int, Tensor], None]  # writes the piece of a tensor with that index
+def _shapes_of(tensors: Mapping[str, Tensor]) -> dict[str, tuple[int, ...]]:
+    return {name: tensor.shape for name, tensor in tensors.items()}
+
+
+def _float32_parts(names: Collection[str], shapes: Mapping[str, Any]) -> tuple[TensorPart, ...]:
+    return tuple(TensorPart(name, "float32", 0, math.prod(shapes[name])) for name in sorted(names))
+
+
+Maker = Callable[[int, Tensor], None]  # writes the piece of a bundle with that index
 
 
 def _made(
-    like: Mapping[str, Tensor | Opened],
-    makers: Mapping[str, Maker],
-    steps: Steps | None = None,
-    threads: int = 1,
+    table: Table, makers: Mapping[Bundle, Maker], steps: Steps | None = None, threads: int = 1
 ) -> Encoded:
     """New float32 values in name order, in one pass over memory: each piece is moved, made, and
     added to the checksum while it is in the cache."""
-    parts = [TensorPart(name, "float32", 0, like[name].shape.numel()) for name in sorted(like)]
-    flat, digest = large_empty(sum(part.length for part in parts)), xxhash.xxh3_64()
+    places, steps = table.elements, steps or {}
+    _in_pieces({bundle: step for bundle, step in steps.items() if bundle not in makers}, threads)
+    new, digest = Flat(large_empty(places.length), places, table.bundles), xxhash.xxh3_64()
+    outs = {bundle: pieces(new.make(bundle)) for bundle in makers}
+    begins = {job: places.spans(job[0])[0].start + job[1] * PIECE for job in _pieces_of(makers)}
+    jobs = sorted(begins, key=begins.__getitem__)
 
-    def make(name: str, new: Tensor, index: int) -> Tensor:
-        if steps and name in steps:
-            steps[name](index)
-        piece = new[index * PIECE : (index + 1) * PIECE]
-        makers[name](index, piece)
-        return piece
+    def make(job: tuple[Bundle, int]) -> None:
+        bundle, index = job
+        if bundle in steps:
+            steps[bundle](index)
+        fill(outs[bundle], index, makers[bundle])
 
-    for part, new in zip(parts, flat.split([part.length for part in parts]), strict=True):
-        for piece in each_piece(part.length, functools.partial(make, part.name, new), threads):
-            digest.update(piece.numpy())
-    data = memoryview(flat.view(torch.uint8).numpy())
-    return described(_RAW.name, "values", parts, data, digest.hexdigest())
+    numbers, ends = new.flat.numpy(), [*map(begins.get, jobs[1:]), places.length]
+    for job, end, _ in zip(jobs, ends, in_threads(make, jobs, threads), strict=False):
+        digest.update(numbers[begins[job] : end])  # all that lies before the next job is made
+    return described(RAW.name, "values", table.parts, numbers.view(np.uint8), digest.hexdigest())
 
 
-def _copying(tensor: Tensor) -> Maker:
+def _pieces_of(bundles: Collection[Bundle]) -> list[tuple[Bundle, int]]:
+    return [(one, index) for one in bundles for index in range(-(-one.shape.numel() // PIECE))]
+
+
+def _in_pieces(work: Steps, threads: int) -> None:
+    for _ in in_threads(lambda job: work[job[0]](job[1]), _pieces_of(work), threads):
+        pass
+
+
+def _copied(table: Table, tensors: Mapping[str, Any], steps: Steps | None, threads: int) -> Encoded:
+    makers = {}
+    for bundle in table.bundles:
+        if (found := joined(tensors, bundle)) is not None:
+            makers[bundle] = _copying(found)
+        else:
+            makers |= {lone: _copying(joined(tensors, lone)) for lone in bundle.apart()}
+    return _made(table, makers, steps, threads)
+
+
+def _copying(tensor: Tensor | Joined | Opened) -> Maker:
     return as_source(tensor).put
 
 
-def _adding(before: Tensor, changes: Sequence[Opened]) -> Maker:
+def _adding(before: Tensor | Joined, changes: Sequence[Opened]) -> Maker:
     """One after the other. Syncer and learners both do it here, and so get the same bits."""
     old = pieces(before)
 
@@ -179,7 +210,9 @@ def _adding(before: Tensor, changes: Sequence[Opened]) -> Maker:
     return add
 
 
-def _changing(before: Tensor, theta: Tensor, change: Opened, then: Maker) -> Maker:
+def _changing(
+    before: Tensor | Joined, theta: Tensor | Joined, change: Opened, then: Maker
+) -> Maker:
     """Writes into `change` how `theta` differs from `before`, and `then` makes the piece."""
     write = change.writer(Difference(theta, before))
 
@@ -212,15 +245,17 @@ class PayloadCodec:
         self._of_changes = codec_of_downloads(self.codec) if self.makes_up else BFloat16Codec()
         self._fragments = fragments
         self._shapes = {tensor.name: tensor.shape for tensor in tensors}
+        self._sizes = {name: math.prod(shape) for name, shape in self._shapes.items()}
         # not in every payload, and not by the run's codec but for `Payload.unfrozen`
         self._optional = {tensor.name for tensor in tensors if not tensor.is_trained}
         self._frozen = {tensor.name for tensor in tensors if tensor.kind == "frozen"}
+        self._tables: dict[Any, Table] = {}
         self._others: dict[str, PayloadCodec] = {}  # that thin links use, by their codec's name
         if is_adaptive(codec):
             others = (
                 resolve("codec", "int2", CODECS),
                 resolve("codec", "int1", CODECS),
-                KeyframeCodec(),
+                _KEYFRAME,
             )
             self._others = {one.name: self._with(one) for one in others}
 
@@ -244,15 +279,23 @@ class PayloadCodec:
         """Whether what rounding leaves out of a difference goes with the next one."""
         return self.sends_deltas and getattr(self.codec, "makes_up", False)
 
+    @property
+    def takes_bundles(self) -> bool:
+        """Whether the changes of Θ can be read in any bundles."""
+        return takes_bundles(self._of_changes)
+
+    @cached_property
+    def is_compiled(self) -> bool:
+        """Whether the model is so large that compiled loops pay for their loading."""
+        buffers = self._optional - self._frozen
+        sizes = [size for name, size in self._sizes.items() if name not in buffers]
+        return self.makes_up and (max(sizes, default=0) >= PIECE or sum(sizes) >= 8 * PIECE)
+
     def warm_up(self) -> None:
         """Let the codec load what it needs for a model of this size. That may take seconds, so it
         is done before training."""
-        if self.makes_up:
-            buffers = self._optional - self._frozen
-            sizes = [math.prod(s) for name, s in self._shapes.items() if name not in buffers]
-            if max(sizes, default=0) >= PIECE or sum(sizes) >= 8 * PIECE:
-                for one in {self, self.in_bits(1)}:
-                    one.codec.encode(torch.zeros(PIECE, dtype=torch.float32))
+        for one in {self, self.in_bits(1)} if self.is_compiled else ():
+            one.codec.encode(torch.zeros(PIECE, dtype=torch.float32))
 
     def encode(self, contribution: Contribution) -> Encoded:
         """Tensors in name order. Values that the codec has no difference for travel as they are.
@@ -262,7 +305,7 @@ class PayloadCodec:
         """
         encoded = self.in_bits(getattr(contribution.header, "bits", 0))._encode_layout(contribution)
         if isinstance(contribution.header, SnapshotPart):  # an install begins without a residual
-            contribution.left_out.clear()
+            contribution.left_out.data = {}
         if extra := contribution.extra():
             return Encoded(msgspec.structs.replace(encoded.payload, extra=extra), encoded.data)
         return encoded
@@ -273,14 +316,16 @@ class PayloadCodec:
             return self._encode_moves(contribution, anchor)
         is_initial = not isinstance(contribution.header, ContributionHeader)
         by_codec = anchor is not None or not (is_initial or self.sends_deltas)
-        codec = self.codec if by_codec else _RAW
+        codec = self.codec if by_codec else RAW
+        if type(codec) is NoCodec:
+            return self._encode_raw(contribution.values)
         unfrozen = self._unfrozen(contribution.values, anchor or {})
         as_is = self._optional.difference(unfrozen)
 
-        def encode(name: str) -> tuple[TensorPart, Any, Tensor | None]:
+        def encode(name: str) -> tuple[TensorPart, Any]:
             tensor, used = contribution.values[name], codec
             if name in as_is:
-                used = _RAW
+                used = RAW
             elif anchor is not None:
                 tensor = outer_gradient(anchor[name], tensor)
                 if name in (contribution.owed or ()):
@@ -289,53 +334,92 @@ class PayloadCodec:
             if anchor is not None and (share := _feedback_of(used)):
                 sent = used.decode(chunk, tensor.shape, tensor.dtype)
                 contribution.left_out[name] = share * (tensor - sent)
-            part = TensorPart(name, dtype_name(tensor.dtype), 0, tensor.numel())
-            return part, chunk, tensor if type(used) is NoCodec else None
+            return TensorPart(name, dtype_name(tensor.dtype), 0, tensor.numel()), chunk
 
         threads = self.threads if type(codec) is TopKCodec else 1  # a user's may keep state
         found = list(in_threads(encode, sorted(contribution.values), threads))
-        parts, chunks = [part for part, _, _ in found], [chunk for _, chunk, _ in found]
-        plain = [tensor for _, _, tensor in found if tensor is not None]
-        whole = _in_one(plain) if len(plain) == len(chunks) else None
-        data = b"".join(chunks) if whole is None else whole
+        parts, data = [part for part, _ in found], b"".join(chunk for _, chunk in found)
         kind = "values" if anchor is None else "delta"
         return described(codec.name, kind, parts, data, unfrozen=unfrozen)
 
     def _unfrozen(self, new: Collection[str], old: Collection[str]) -> tuple[str, ...]:
         """Of what was frozen, all that has an old value to differ from."""
-        return tuple(sorted(self._frozen.intersection(new).intersection(old)))
+        both = self._frozen and self._frozen.intersection(new).intersection(old)
+        return tuple(sorted(both))
+
+    def _encode_raw(self, values: Mapping[str, Tensor]) -> Encoded:
+        names = sorted(values)
+        tensors = list(map(values.__getitem__, names))
+        dtypes = map(dtype_name, map(attrgetter("dtype"), tensors))
+        parts = tuple(map(TensorPart, names, dtypes, repeat(0), map(Tensor.numel, tensors)))
+        data: Any = _in_one(runs_of(tensors)) if tensors else None
+        if data is None:
+            table = Table(parts, _shapes_of(values))
+            data = _room_for(table)
+            for bundle in table.bundles:
+                table.copy(joined(values, bundle), data, bundle)
+        return described(RAW.name, "values", parts, data)
 
     def _encode_moves(self, contribution: Contribution, anchor: Mapping[str, Tensor]) -> Encoded:
         """Differences, piece by piece: none is in memory as a whole."""
-        values = {name: contribution.values[name] for name in sorted(contribution.values)}
-        owed, moves, share = contribution.owed or {}, {}, _feedback_of(self.codec)
+        values, share = contribution.values, _feedback_of(self.codec)
+        owed = getattr(contribution.owed, "data", contribution.owed) or {}
         unfrozen = self._unfrozen(values, anchor)
-        for name in values.keys() - self._optional.difference(unfrozen):
-            moves[name] = Difference(anchor[name], values[name], owed.get(name))
-        parts = [
-            TensorPart(name, dtype_name(moves.get(name, tensor).dtype), 0, tensor.numel())
-            for name, tensor in values.items()
-        ]
-        data, chunks = self._room_for(parts, self.codec, unfrozen)
-        for (name, tensor), chunk in zip(values.items(), chunks, strict=True):
-            if name not in moves:
-                _copy_bytes(tensor, chunk)
+        table = self._table(self._parts_of_moves(values, anchor, unfrozen), self.codec, unfrozen)
+        data, writers, coded = _room_for(table), {}, set(table.coded)
+        left_out: Any = {}
+        if self.makes_up and share:
+            places = table.coded_elements
+            left_out = Flat(large_empty(places.length, torch.bfloat16), places, table.coded)
+        for bundle in table.bundles:
+            if bundle not in coded:
+                table.copy(joined(values, bundle), data, bundle)
                 continue
-            left_out = None
-            if self.makes_up and share:
-                left_out = large_empty(tensor.numel(), torch.bfloat16).view(tensor.shape)
-            opened = self.codec.open(memoryview(chunk), tensor.shape, moves[name].dtype)
-            for _ in each_piece(tensor.numel(), opened.writer(moves[name], left_out), self.threads):
-                pass
+            move = Difference(joined(anchor, bundle), joined(values, bundle), _owed(owed, bundle))
+            opened: Any = table.open(data, bundle)
             if share and not self.makes_up:  # its writer does not tell what it leaves out
-                left_out = computed(moves[name]) - computed(opened)
-            if left_out is not None:  # only now: training may read that of an earlier encoding
-                contribution.left_out[name] = left_out.mul_(share) if share < 1 else left_out
-        return described(self.codec.name, "delta", parts, data, unfrozen=unfrozen)
+                _in_pieces({bundle: opened.writer(move, None)}, self.threads)
+                left_out |= bundle.views((computed(move) - computed(opened)).mul_(share))
+            else:
+                writers[bundle] = opened.writer(move, left_out.make(bundle) if share else None)
+        _in_pieces(writers, self.threads)
+        if self.makes_up and 0 < share < 1:
+            left_out.flat.mul_(share)
+        contribution.left_out.data = left_out  # only now: training may read an earlier encoding's
+        return described(self.codec.name, "delta", table.parts, data, unfrozen=unfrozen)
 
-    def tensors(self, encoded: Encoded) -> dict[str, Tensor]:
+    def _parts_of_moves(
+        self, values: Mapping[str, Tensor], anchor: Mapping[str, Tensor], unfrozen: Collection[str]
+    ) -> tuple[TensorPart, ...]:
+        """A difference is float32, or float64 where an input is. All else keeps its dtype."""
+        names, as_is = sorted(values), self._optional.difference(unfrozen)
+        dtypes = dict.fromkeys(names, "float32")
+        for tensors in (values, anchor):
+            if torch.float64 in set(map(attrgetter("dtype"), tensors.values())):
+                wide = [name for name in names if name not in as_is]
+                dtypes |= {name: "float64" for name in wide if tensors[name].dtype == torch.float64}
+        dtypes |= {name: dtype_name(values[name].dtype) for name in as_is.intersection(names)}
+        lengths = map(self._sizes.__getitem__, names)
+        return tuple(map(TensorPart, names, dtypes.values(), repeat(0), lengths))
+
+    def tensors(self, encoded: Encoded) -> Flat:
         """Views of what `encode_values` put in."""
-        return encoded.tensors(self._shapes)
+        return self._table(encoded.payload.parts).tensors(encoded.data)
+
+    def exact(
+        self,
+        held: Encoded,
+        theta: Mapping[str, Tensor],
+        steps: Steps | None = None,
+        threads: int = 1,
+    ) -> Encoded:
+        """Return `theta` as `encode_values` does, once it has made `steps`. It follows `held`."""
+        return _copied(self._table(self._parts_after(held, theta)), theta, steps, threads)
+
+    def _parts_after(self, held: Encoded, theta: Collection[str]) -> tuple[TensorPart, ...]:
+        """A fragment only ever gains tensors: those that are no longer frozen."""
+        parts = held.payload.parts
+        return parts if len(parts) == len(theta) else _float32_parts(theta, self._shapes)
 
     def change(
         self,
@@ -350,21 +434,20 @@ class PayloadCodec:
         Under a codec that does not make up for its rounding the values are `theta` itself. The
         change, in bfloat16, then only serves to find `held` again.
         """
-        before, makers = self.tensors(held), {}
-        parts = [TensorPart(name, "float32", 0, theta[name].numel()) for name in sorted(theta)]
+        before, makers, parts = self.tensors(held), {}, self._parts_after(held, theta)
         unfrozen = self._unfrozen(theta, before)
-        as_is = self._optional.difference(unfrozen)
-        data, chunks = self._room_for(parts, self._of_changes, unfrozen)
-        for name, chunk in zip(sorted(theta), chunks, strict=True):
-            tensor = theta[name]
-            if name in as_is:
-                _copy_bytes(tensor.float(), chunk)
-                makers[name] = _copying(tensor)
-            else:
-                change = self._of_changes.open(memoryview(chunk), tensor.shape, torch.float32)
-                then = _adding(before[name], [change]) if self.makes_up else _copying(tensor)
-                makers[name] = _changing(before[name], tensor, change, then)
-        whole = _made(theta, makers, steps, threads)
+        table = self._table(parts, self._of_changes, unfrozen)
+        data, coded = _room_for(table), set(table.coded)
+        for bundle in table.bundles:
+            tensor = joined(theta, bundle)
+            makers[bundle] = _copying(tensor)
+            if bundle not in coded:
+                table.copy(as_tensor(tensor).float(), data, bundle)
+                continue
+            old, change = before.make(bundle), table.open(data, bundle)
+            then = _adding(old, [change]) if self.makes_up else makers[bundle]
+            makers[bundle] = _changing(old, tensor, change, then)
+        whole = _made(self._table(parts), makers, steps, threads)
         return described(self._of_changes.name, CHANGE, parts, data, unfrozen=unfrozen), whole
 
     def keyframe(
@@ -372,32 +455,31 @@ class PayloadCodec:
     ) -> tuple[Encoded, Encoded]:
         """As `change`, for all who hold values within `distances` of the target's rows. Tensors
         without distances travel as they are."""
-        codec, values, makers = KeyframeCodec(), self.tensors(target), {}
-        parts, unfrozen = target.payload.parts, self._unfrozen(values, distances)
-        data, chunks = self._room_for(parts, codec, unfrozen)
-        for (name, tensor), chunk in zip(values.items(), chunks, strict=True):
-            if name in distances:
-                frame = codec.open(memoryview(chunk), tensor.shape, torch.float32)
-                frame.encode(tensor, distances[name], threads)
-                makers[name] = _adding(tensor, [frame])
+        values, makers, parts = self.tensors(target), {}, target.payload.parts
+        unfrozen = self._unfrozen(values, distances)
+        table = self._table(parts, _KEYFRAME, unfrozen)
+        data, coded = _room_for(table), set(table.coded)
+        for bundle in table.bundles:
+            tensor = values.make(bundle)
+            if bundle in coded:  # each is alone
+                frame: Any = table.open(data, bundle)
+                frame.encode(tensor, distances[bundle.names[0]], threads)
+                makers[bundle] = _adding(tensor, [frame])
             else:
-                _copy_bytes(tensor, chunk)
-                makers[name] = _copying(tensor)
-        whole = _made(values, makers, None, threads)
-        return described(codec.name, CHANGE, parts, data, unfrozen=unfrozen), whole
+                table.copy(tensor, data, bundle)
+                makers[bundle] = _copying(tensor)
+        whole = _made(self._table(parts), makers, None, threads)
+        return described(_KEYFRAME.name, CHANGE, parts, data, unfrozen=unfrozen), whole
 
     def rounded(self, whole: Encoded, threads: int = 1) -> Encoded:
         """Return a fragment's values in 8 bits. Buffers, and what was frozen, stay as they are."""
-        parts = whole.payload.parts
-        data, chunks = self._room_for(parts, _ROUNDED, ())
-        for (name, tensor), chunk in zip(self.tensors(whole).items(), chunks, strict=True):
-            if name in self._optional:
-                _copy_bytes(tensor, chunk)
-                continue
-            opened = _ROUNDED.open(memoryview(chunk), tensor.shape, torch.float32)
-            for _ in each_piece(tensor.numel(), opened.writer(as_source(tensor)), threads):
-                pass
-        return described(_ROUNDED.name, "values", parts, data)
+        values, table = self.tensors(whole), self._table(whole.payload.parts, _ROUNDED)
+        data = _room_for(table)
+        for bundle in set(table.bundles).difference(table.coded):
+            table.copy(values.make(bundle), data, bundle)
+        opened: dict[Bundle, Any] = {bundle: table.open(data, bundle) for bundle in table.coded}
+        _in_pieces({b: one.writer(as_source(values.make(b))) for b, one in opened.items()}, threads)
+        return described(_ROUNDED.name, "values", table.parts, data)
 
     def downloaded(self, fragment: int, payload: Payload, data: memoryview | None) -> Encoded:
         """Return the float32 values of a whole fragment from the syncer, exact or `rounded`.
@@ -405,13 +487,9 @@ class PayloadCodec:
         Raises:
             PayloadError: nothing of the payload may be used.
         """
-        if not is_rounded(payload):
-            return encode_values(
-                self.decode(fragment, payload, data, whole=True), None, self.threads
-            )
-        (found,) = self._opened(_ROUNDED, fragment, payload, data, whole=True)
-        makers = {name: as_source(one).put for name, one in found.items()}
-        return _made(found, makers, None, self.threads)
+        codec = _ROUNDED if is_rounded(payload) else self._codec_of(payload)
+        (found,) = self._opened(codec, fragment, payload, data, whole=True)
+        return encode_values(found, self.threads)
 
     def changed(
         self,
@@ -439,28 +517,28 @@ class PayloadCodec:
         if lacking := sorted(payload.unfrozen - before.keys()):
             raise PayloadError(LAYOUT, f"a change of {lacking[:3]}, which never came")
         makers = {
-            name: _copying(last)
-            if name in as_is
-            else _adding(before[name], [one[name] for one in changes])
-            for name, last in changes[-1].items()
+            bundle: _copying(changes[-1].make(bundle))
+            if bundle.names[0] in as_is
+            else _adding(before.make(bundle), [change.make(bundle) for change in changes])
+            for bundle in changes[-1].bundles
         }
-        return _made(changes[-1], makers, None, self.threads)
+        return _made(self._table(self._parts_after(held, changes[-1])), makers, None, self.threads)
 
     def open_changes(
         self, fragment: int, payload: Payload, data: memoryview | None, count: int = 1
-    ) -> list[dict[str, Tensor | Opened]]:
+    ) -> list[Bundled]:
         """The changes of Θ in a payload. Raises PayloadError as `open`."""
         if payload.codec in self._others:
             return self._others[payload.codec].open_changes(fragment, payload, data, count)
         if (payload.codec, payload.kind) != (self._of_changes.name, CHANGE):
             raise PayloadError(CODEC, f"{payload.kind} by codec {payload.codec}, not a change")
-        if any(part.dtype != "float32" for part in payload.parts):
+        if set(map(attrgetter("dtype"), payload.parts)) - {"float32"}:
             raise PayloadError(CODEC, "a change of something other than float32")
         return self._opened(self._of_changes, fragment, payload, data, whole=True, count=count)
 
     def open(
         self, fragment: int, payload: Payload, data: memoryview | None, *, whole: bool = False
-    ) -> dict[str, Tensor | Opened]:
+    ) -> Bundled:
         """Tensors by name: every parameter that is trained from the start, and the others that
         were sent. Where the codec can decode piece by piece, they stay in its bytes.
 
@@ -476,10 +554,7 @@ class PayloadCodec:
         self, fragment: int, payload: Payload, data: memoryview | None, *, whole: bool = False
     ) -> dict[str, Tensor]:
         """As `open`, with every tensor decoded."""
-        found = self.open(fragment, payload, data, whole=whole)
-        return {
-            name: computed(one) if isinstance(one, Opened) else one for name, one in found.items()
-        }
+        return by_name(self.open(fragment, payload, data, whole=whole))
 
     def _opened(
         self,
@@ -490,43 +565,56 @@ class PayloadCodec:
         *,
         whole: bool,
         count: int = 1,
-    ) -> list[dict[str, Tensor | Opened]]:
+    ) -> list[Bundled]:
         """The payload's parts, which come `count` times."""
-        self._check_parts(fragment, payload, whole)
-        codecs = self._codecs(payload.parts, codec, payload.unfrozen)
-        sizes = list(map(self._num_bytes, payload.parts, codecs))
-        given, expected = 0 if data is None else data.nbytes, count * sum(sizes)
+        table = self._checked_table(codec, fragment, payload, whole)
+        given, expected = 0 if data is None else data.nbytes, count * table.bytes.length
         if data is None or not given == payload.num_bytes == expected:
             raise PayloadError(
                 BYTE_COUNT, f"{given} came, {payload.num_bytes} announced, {expected} expected"
             )
         if checksum(data) != payload.digest:
             raise PayloadError(CHECKSUM, f"{checksum(data)}, announced {payload.digest}")
-        found, start = [], 0
-        for _ in range(count):
-            found.append({})
-            for part, used, size in zip(payload.parts, codecs, sizes, strict=True):
-                found[-1][part.name] = self._open_part(part, used, data[start : start + size])
-                start += size
-        return found
+        raw = np.frombuffer(data, np.uint8)
+        raw = raw if raw.flags.writeable else raw.copy()
+        return [_opened(table, copy) for copy in raw.reshape(count, table.bytes.length)]
 
-    def _room_for(
-        self, parts: Sequence[TensorPart], codec: Codec, unfrozen: Collection[str]
-    ) -> tuple[np.ndarray, list[np.ndarray]]:
-        """Memory for the bytes of these parts, and the place of each in it."""
-        sizes = list(map(self._num_bytes, parts, self._codecs(parts, codec, unfrozen)))
-        data = large_empty(sum(sizes), torch.uint8).numpy()
-        return data, np.split(data, np.cumsum(sizes, dtype=np.int64))[:-1]
+    def _table(
+        self,
+        parts: tuple[TensorPart, ...],
+        codec: Codec = RAW,
+        unfrozen: tuple[str, ...] = (),
+        check: Callable[[], None] = lambda: None,
+    ) -> Table:
+        """Return the table of such payloads. `check` is called before a new one is made."""
+        key = (parts[:1], len(parts), id(codec), unfrozen)
+        table = self._tables.get(key)
+        if table is None or not (table.parts is parts or table.parts == parts):
+            check()
+            if len(self._tables) > MOST_TABLES * len(self._fragments):
+                self._tables.clear()
+            try:
+                table = Table(parts, self._shapes, codec, self._optional.difference(unfrozen))
+            except ValueError as error:
+                raise PayloadError(CODEC, str(error)) from error
+            self._tables[key] = table
+        return table
 
-    def _codecs(
-        self, parts: Sequence[TensorPart], codec: Codec, unfrozen: Collection[str]
-    ) -> list[Codec]:
-        as_is = self._optional.difference(unfrozen)
-        return [_RAW if part.name in as_is else codec for part in parts]
+    def _checked_table(self, codec: Codec, fragment: int, payload: Payload, whole: bool) -> Table:
+        try:
+            check_extra(payload.extra)
+        except ValueError as error:
+            raise PayloadError(LAYOUT, str(error)) from error
+        check = cache(partial(self._check_parts, fragment, payload, whole))
+        table = self._table(payload.parts, codec, payload.unfrozen, check)
+        if (fragment, payload.kind, whole) not in table.checked:
+            check()
+            table.checked.add((fragment, payload.kind, whole))
+        return table
 
     def _codec_of(self, payload: Payload) -> Codec:
-        if payload.codec == _RAW.name and payload.kind == "values":
-            return _RAW
+        if payload.codec == RAW.name and payload.kind == "values":
+            return RAW
         for codec in (self.codec, self.in_bits(2).codec, self.in_bits(1).codec):
             if payload.codec == codec.name and payload.kind == codec.encodes:
                 return codec
@@ -539,10 +627,6 @@ class PayloadCodec:
     def _check_parts(self, fragment: int, payload: Payload, whole: bool) -> None:
         if not 0 <= fragment < len(self._fragments):
             raise PayloadError(LAYOUT, f"fragment {fragment} of {len(self._fragments)}")
-        try:
-            check_extra(payload.extra)
-        except ValueError as error:
-            raise PayloadError(LAYOUT, str(error)) from error
         names = [part.name for part in payload.parts]
         known = set(self._fragments[fragment])
         needed = known - (self._frozen if whole else self._optional)
@@ -553,38 +637,53 @@ class PayloadCodec:
         if list(payload.unfrozen) != sorted(allowed.intersection(payload.unfrozen)):
             raise PayloadError(LAYOUT, f"no differences of what was frozen: {payload.unfrozen[:3]}")
         for part in payload.parts:
-            if (part.offset, part.length) != (0, math.prod(self._shapes[part.name])):
+            if (part.offset, part.length) != (0, self._sizes[part.name]):
                 raise PayloadError(
                     LAYOUT,
                     f"{part.name} has elements {part.offset} to {part.offset + part.length}; "
                     f"its shape is {self._shapes[part.name]}, and only whole tensors are taken",
                 )
 
-    def _num_bytes(self, part: TensorPart, codec: Codec) -> int:
-        try:
-            return codec.num_bytes(self._shapes[part.name], dtype_from_name(part.dtype))
-        except ValueError as error:
-            raise PayloadError(CODEC, f"{part.name}: {error}") from error
 
-    def _open_part(self, part: TensorPart, codec: Codec, data: memoryview) -> Tensor | Opened:
-        shape = self._shapes[part.name]
+def _opened(table: Table, data: np.ndarray) -> Bundled:
+    """Our own codecs open a bundle when it is asked for. Any other does so now: it may refuse."""
+    read = partial(table.open, data)
+    if takes_bundles(table.codec):
+        return Bundled(table.shapes, table.bundles, read)
+    found = {}
+    for bundle in table.coded:
         try:
-            dtype = dtype_from_name(part.dtype)
-            if works_in_pieces(codec) and dtype in (torch.float32, torch.float64):
-                return codec.open(data, shape, dtype)
-            return codec.decode(data, shape, dtype)
+            found[bundle.names[0]] = read(bundle)
         except Exception as error:  # a codec may be the user's: its failure is the sender's
-            raise PayloadError(CODEC, f"{part.name}: {type(error).__name__}: {error}") from error
+            detail = f"{bundle.names[0]}: {type(error).__name__}: {error}"
+            raise PayloadError(CODEC, detail) from error
+
+    def make(bundle: Bundle) -> Any:
+        if bundle.names[0] not in found:
+            return read(bundle)
+        return joined(found, bundle) if bundle.is_lone or table.is_of_one_kind(bundle) else None
+
+    return Bundled(table.shapes, table.bundles, make)
+
+
+def _room_for(table: Table) -> np.ndarray:
+    return large_empty(table.bytes.length, torch.uint8).numpy()
+
+
+def _owed(owed: Mapping[str, Tensor], bundle: Bundle) -> Tensor | Joined | None:
+    """Nothing is owed at first, nor of a tensor that was frozen until now."""
+    if all(map(getattr(owed, "shapes", owed).__contains__, bundle.names)):
+        return joined(owed, bundle)
+    if not any(name in owed for name in bundle.names):
+        return None
+    shapes = zip(bundle.names, bundle.shapes, strict=True)
+    zeros = {name: torch.zeros(shape, dtype=torch.bfloat16) for name, shape in shapes}
+    return joined({name: owed.get(name, zeros[name]) for name in zeros}, bundle)
 
 
 def _feedback_of(codec: Codec) -> float:
     """Return the share of an upload's error that is added to the next upload."""
     return getattr(codec, "feedback", float(getattr(codec, "makes_up", False)))
-
-
-def _copy_bytes(tensor: Tensor, out: np.ndarray) -> None:
-    """A tensor as it is, into its place among a payload's bytes."""
-    out[:] = np.frombuffer(_RAW.encode(tensor), dtype=np.uint8)
 
 
 def _in_one(tensors: Sequence[Tensor]) -> memoryview | None:
@@ -605,13 +704,16 @@ def _in_one(tensors: Sequence[Tensor]) -> memoryview | None:
 
 def require_finite(tensors: Mapping[str, Tensor | Opened]) -> None:
     """Raise PayloadError (`NON_FINITE`) for a value that is not a finite number."""
-    for name, tensor in tensors.items():
-        if not (tensor.is_finite() if isinstance(tensor, Opened) else _is_finite(tensor)):
-            raise PayloadError(NON_FINITE, name)
+    for bundle, tensor in each_bundle(tensors):
+        if not _is_finite(tensor):
+            names = (name for name in bundle.names if not _is_finite(tensors[name]))
+            raise PayloadError(NON_FINITE, next(names))
 
 
-def _is_finite(tensor: Tensor) -> bool:
-    flat = tensor.reshape(-1)
+def _is_finite(tensor: Tensor | Joined | Opened) -> bool:
+    if isinstance(tensor, Opened):
+        return tensor.is_finite()
+    flat = as_tensor(tensor).reshape(-1)
     if tensor.dtype == torch.float32 and math.isfinite(float(torch.dot(flat, flat))):
         return True  # the fastest pass; a sum of large squares may overflow all the same
     # no mask in memory: NaN goes through both ends

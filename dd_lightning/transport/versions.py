@@ -18,9 +18,10 @@ import msgspec
 import torch
 from torch import Tensor
 
+from dd_lightning.algorithm.bundles import Bundle, Bundled, Flat
 from dd_lightning.algorithm.codecs import Opened
 from dd_lightning.algorithm.keyframes import KeyframeCodec
-from dd_lightning.algorithm.sums import Source, as_source, pieces
+from dd_lightning.algorithm.sums import Joined, Source, as_source, pieces
 from dd_lightning.protocol.actions import MAIN, ROUNDED, DownloadPlan, SendFragment
 from dd_lightning.protocol.delivery.kept_versions import KEPT_VERSIONS
 from dd_lightning.protocol.learner_core import NOTHING_HELD
@@ -36,7 +37,6 @@ from dd_lightning.transport.payload import (
     PayloadError,
     Steps,
     described,
-    encode_values,
 )
 
 UNKNOWN_VERSION = "version"
@@ -45,7 +45,7 @@ UNKNOWN_VERSION = "version"
 class Earlier:
     """A tensor before some changes, the newest first; computed piece by piece."""
 
-    def __init__(self, tensor: Tensor, changes: Sequence[Source]) -> None:
+    def __init__(self, tensor: Tensor | Joined, changes: Sequence[Source]) -> None:
         self.shape, self.dtype = tensor.shape, tensor.dtype
         self._pieces, self._changes = pieces(tensor), changes
 
@@ -84,7 +84,7 @@ class Published:
     _rounded: Encoded | None = field(default=None, init=False)  # once a learner has needed it
 
     @property
-    def values(self) -> dict[str, Tensor]:
+    def values(self) -> Flat:
         """By name."""
         return self.codec.tensors(self.whole)
 
@@ -110,7 +110,7 @@ class Published:
         )
         skips_versions = version[1] > self.version[1] + 1  # as a commit may
         if skips_versions or not (keep or self.codec.makes_up):
-            made.whole = encode_values(theta, steps, threads)
+            made.whole = self.codec.exact(self.whole, theta, steps, threads)
             return made
         follows, whole = self.codec.change(self.whole, theta, steps, threads)
         worthwhile = whole.data.nbytes // max(1, follows.data.nbytes)
@@ -154,11 +154,13 @@ class Published:
             self.codec.open_changes(self.fragment, one.payload, one.data)[0]
             for one in reversed(kept)
         ]
-        return {
-            name: Earlier(tensor, [as_source(one[name]) for one in changes])
-            for name, tensor in self.values.items()
-            if all(name in one for one in changes)
-        }
+        values = self.values
+        shapes = min((change.shapes for change in changes), key=len)  # some were frozen then
+
+        def make(bundle: Bundle) -> Earlier:
+            return Earlier(values.make(bundle), [as_source(one.make(bundle)) for one in changes])
+
+        return Bundled(shapes, [], make)
 
     def message(self, action: SendFragment) -> tuple[Fragment, Encoded]:
         """What to send to a learner that has received the version `action.since`: all changes from
@@ -243,7 +245,7 @@ class ReceivedVersions:
         held = self._held.get(message.fragment)
         if held is None or held[0] < message.version:  # else it came late, and is not the newest
             self._held[message.fragment] = (message.version, found)
-        return codec.tensors(found)
+        return codec.tensors(found).views()
 
     def _changed(self, codec: PayloadCodec, message: Fragment, data: memoryview | None) -> Encoded:
         version, found = self._held.pop(message.fragment, (None, None))

@@ -5,6 +5,7 @@
     python scripts/benchmarks/bench_merge.py --whitened
     python scripts/benchmarks/bench_merge.py --billion [--threads 2] [--fragments 24]
         [--strips 1 2 4 8 0]
+    python scripts/benchmarks/bench_merge.py --small [--codec int4] [--resume]
 
 The syncer's way goes from received bytes to the bytes of the new version: check, decode, merge,
 outer step, encode. A learner's goes from its parameters to the bytes that are sent, and from
@@ -12,6 +13,7 @@ received bytes into its parameters. A plain read and copy of as many bytes stand
 `--whitened` merges the matrices of a 7B Llama, in turns with bare matrix products.
 `--billion` merges fragments of a Llama of 1.1B parameters as `algorithm.merge=auto` does, and
 scales their time up to the whole model. With `--threads` it also compares those with one thread.
+`--small` gives the time of many small tensors as a ratio to that of a few with as many elements.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ import argparse
 import dataclasses
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from unittest.mock import patch
 
 import torch
@@ -28,7 +30,7 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from dd_lightning.algorithm.products import LEAST_INT8_ROWS, has_int8_products
-from dd_lightning.algorithm.whitening import operations
+from dd_lightning.algorithm.whitening import TILE, operations
 from dd_lightning.learner.values import ModelValues
 from dd_lightning.protocol.actions import Merge, SendFragment
 from dd_lightning.protocol.config import SyncerConfig
@@ -46,6 +48,12 @@ REPEATS = 3
 GB = 1e9
 LLAMA_7B = {4096: 4 * 32, 11008: 3 * 32}  # how many hidden matrices have ROWS by so many elements
 CYCLE_S = 24 * 5.0  # between two merges of a fragment, at steps of 5 s
+Shapes = Sequence[tuple[int, ...]]
+SMALL_MODELS: dict[str, Shapes] = {  # a sixteenth of 20,000 tensors, or fewer larger ones
+    "experts": [(48, 96), (48, 96), (96, 48)] * 417,
+    "odd sizes": [(100, 70), (100,), (70, 100), (70,), (9, 3, 3, 3)] * 250,
+    "LoRA": [(16, 4096), (4096, 16), (8, 1536), (1536, 8), (1536,)] * 50,
+}
 HEADER = ContributionHeader(
     generation=1, epoch=1, round=1, fragment=0, step=1, steps=1, tokens=1, odometer=1, base=(1, 0)
 )
@@ -128,19 +136,19 @@ class SyncerSide:
 
 
 class LearnerSide:
-    """A module of one parameter, and what its learner does with it."""
+    """What a learner does with a fragment; without `shapes`, with a module of one parameter."""
 
-    def __init__(self, elements: int, codec: str) -> None:
-        module = nn.Module()
-        module.w = nn.Parameter(torch.randn(ROWS, elements // ROWS))
+    def __init__(self, elements: int, codec: str, shapes: Shapes = ()) -> None:
+        shapes = shapes or [(ROWS, elements // ROWS)]
+        module = nn.ParameterDict({info.name: torch.randn(info.shape) for info in infos(shapes)})
         self.values = ModelValues(module)
-        self.values.place([["w"]])
-        self.codec = PayloadCodec((TensorInfo("w", tuple(module.w.shape)),), [["w"]], codec)
-        theta = {"w": module.w.detach() + 0.01 * torch.randn(module.w.shape)}
-        moved = {"w": theta["w"] + 0.01 * torch.randn(module.w.shape)}
+        self.values.place([list(module)])
+        self.codec = PayloadCodec(infos(shapes), [list(module)], codec)
+        theta = {name: 1.01 * weight.detach() for name, weight in module.items()}
+        moved = self.codec.tensors(encode_values(theta)).views()
         self.anchor = moved if self.codec.sends_deltas else None
-        self.owed: dict[str, Tensor] = {}
-        self.num_bytes = 4 * module.w.numel()
+        self.owed: Mapping[str, Tensor] = {}
+        self.num_bytes = 4 * sum(map(math.prod, shapes))
         self.received = ReceivedVersions()
         self.coming = self._versions(theta)
         self.apply()
@@ -155,20 +163,65 @@ class LearnerSide:
             action = SendFragment("s", 1, 0, published.version, (1, 0), None, since)
             made.append(published.message(action))
             since = published.version
-            theta = {"w": theta["w"] * 1.01}
+            theta = {name: 1.01 * weight for name, weight in theta.items()}
             published = published.next((1, step + 1), theta, 1)
         return iter(made)
 
-    def contribute(self) -> None:
-        """From parameters to bytes."""
-        made = Contribution(HEADER, self.values.read(0), self.anchor, owed=self.owed)
+    def contribute(self, values: Mapping[str, Tensor] | None = None) -> None:
+        """From parameters, or from a copy of them, to bytes."""
+        made = Contribution(HEADER, values or self.values.read(0), self.anchor, owed=self.owed)
         self.codec.encode(made)
         self.owed = made.left_out
 
+    def decode(self) -> Mapping[str, Tensor]:
+        """From bytes to tensors."""
+        message, sent = next(self.coming)
+        return self.received.take(self.codec, message, sent.data)
+
     def apply(self) -> None:
         """From bytes into parameters."""
-        message, sent = next(self.coming)
-        self.values.write(0, self.received.take(self.codec, message, sent.data))
+        self.values.write(0, self.decode())
+
+
+def infos(shapes: Shapes) -> list[TensorInfo]:
+    return [TensorInfo(f"w{index:05}", shape) for index, shape in enumerate(shapes)]
+
+
+def few_like(shapes: Shapes) -> Shapes:
+    """Return 32 square matrices for every 20,000 tensors, with as many elements."""
+    count = max(1, len(shapes) * 32 // 20_000)
+    side = 32 * round(math.sqrt(sum(map(math.prod, shapes)) / count) / 32)
+    return [(side, side)] * count
+
+
+def works_of(shapes: Shapes, learners: int, codec: str) -> dict[str, Callable[[], object]]:
+    """Return what the syncer and a learner's background thread do with such a fragment."""
+    algorithm = SyncerConfig.load({"algorithm": {"fragments": 1}}).algorithm
+    syncer = SyncerSide(0, learners, codec, 1, "auto", build_layout(infos(shapes), algorithm))
+    syncer.merge(str(Choice(0, TILE)))  # loads the kernels, and touches the momentum's memory
+    learner = LearnerSide(0, codec, shapes)
+    copy = learner.values.read(0)
+    return {
+        "merge": lambda: syncer.merge(str(Choice(1, TILE))),
+        "without whitening": lambda: syncer.merge(str(Choice(0, TILE))),
+        "a learner's codec": lambda: (learner.contribute(copy), learner.decode()),
+    }
+
+
+def bench_small(learners: int, codec: str) -> None:
+    """Print the nanoseconds that an element takes in small tensors, and in large ones."""
+    for model, many in SMALL_MODELS.items():
+        both = [(works_of(shapes, learners, codec), shapes) for shapes in (many, few_like(many))]
+        for work in both[0][0]:
+            turns = [
+                [
+                    cpu_seconds(works[work], 1) / sum(map(math.prod, shapes))
+                    for works, shapes in both
+                ]
+                for _ in range(REPEATS)
+            ]
+            small, large = (1e9 * min(times) for times in zip(*turns, strict=True))
+            print(f"{codec}, {model}, {work}: {small / large:.2f} ({small:.1f} ns, {large:.1f} ns)")
 
 
 def bench_whitened(learners: int, threads: int) -> None:
@@ -267,6 +320,7 @@ def main() -> None:
     parser.add_argument("--whitened", action="store_true", help="whole matrices, at 7B parameters")
     parser.add_argument("--billion", action="store_true", help="`auto`, at 1.1B parameters")
     parser.add_argument("--fragments", type=int, default=1, help="how many of its 24 are merged")
+    parser.add_argument("--small", action="store_true", help="many small tensors")
     strips = [*STRIPS, 0]
     parser.add_argument(
         "--strips", type=int, nargs="+", choices=strips, default=strips, help="0: no whitening"
@@ -275,6 +329,10 @@ def main() -> None:
     torch.set_num_threads(1)
     if options.billion:
         bench_billion(options.contributions[0], options.threads, options.fragments, options.strips)
+        return
+    if options.small:
+        for codec in options.codec:
+            bench_small(options.contributions[0], codec)
         return
     if options.whitened:
         bench_whitened(options.contributions[0], options.threads)
