@@ -76,8 +76,8 @@ class Toy:
     def write(self, fragment: int, tensors) -> None:
         self.theta[fragment].copy_(tensors[f"w{fragment:03d}"])
 
-    def dtype(self, name: str) -> torch.dtype:
-        return torch.float64
+    def dtypes(self, names) -> list[torch.dtype]:
+        return [torch.float64 for _ in names]
 
 
 @dataclass

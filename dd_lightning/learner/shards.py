@@ -75,10 +75,11 @@ class FlatShard:
     @property
     def is_row_major(self) -> bool:
         """Whether the whole was flattened row after row."""
-        return self.strides == _row_major(self.shape)
+        return self.strides == row_major(self.shape)
 
 
-def _row_major(shape: tuple[int, ...]) -> tuple[int, ...]:
+def row_major(shape: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the strides of a contiguous tensor."""
     return tuple(math.prod(shape[place + 1 :]) for place in range(len(shape)))
 
 
@@ -122,20 +123,6 @@ def mark(root: nn.Module, group: Group) -> None:
         shard = FlatShard(tuple(shape), tuple(strides), slices)
         assert len(shard.sources) > 0 or math.prod(shape) == 0  # raises where parts are left out
         setattr(parameter, _MARK, shard)
-
-
-def give_up_whole(root: nn.Module) -> None:
-    """Units that a forward pass has left whole: they are to be made anew from the shards."""
-    if _FSDP1 not in sys.modules:
-        return
-    from torch.distributed.fsdp._runtime_utils import _reshard
-
-    for unit in _units(root):
-        handle = unit._handle
-        if unit._is_root is None or not handle.uses_sharded_strategy:
-            continue  # before the first forward pass there is nothing to give up
-        if not handle.needs_unshard() or handle._skipped_use_sharded_views:
-            _reshard(unit, handle, True)
 
 
 def _units(root: nn.Module) -> Iterator[Any]:
@@ -226,13 +213,41 @@ def full_shape(tensor: Tensor) -> tuple[int, ...]:
     return tuple(tensor.shape) if flat is None else flat.shape
 
 
+class Units:
+    """The units of FSDP1 and FSDP2 in a module. Finding them takes a walk over all submodules."""
+
+    def __init__(self, root: nn.Module) -> None:
+        self._of_fsdp1 = list(_units(root))
+        self._of_fsdp2: list[Any] = [
+            child
+            for child in root.modules()
+            if hasattr(child, "reshard") and hasattr(child, "unshard")
+        ]
+
+    def reshard(self) -> None:
+        """Give up whole parameters that FSDP keeps after a forward pass: they are to be made anew
+        from the shards, which are about to change."""
+        for unit in self._of_fsdp2:
+            unit.reshard()
+        self.give_up_whole()
+
+    def give_up_whole(self) -> None:
+        """Do so only for FSDP1, whose shards cannot even be read until then."""
+        if not self._of_fsdp1:
+            return
+        from torch.distributed.fsdp._runtime_utils import _reshard
+
+        for unit in self._of_fsdp1:
+            handle = unit._handle
+            if unit._is_root is None or not handle.uses_sharded_strategy:
+                continue  # before the first forward pass there is nothing to give up
+            if not handle.needs_unshard() or handle._skipped_use_sharded_views:
+                _reshard(unit, handle, True)
+
+
 def reshard(module: nn.Module) -> None:
-    """Give up whole parameters that FSDP keeps after a forward pass: they are to be made anew
-    from the shards, which are about to change."""
-    for child in module.modules():
-        if hasattr(child, "reshard") and hasattr(child, "unshard"):
-            child.reshard()
-    give_up_whole(module)
+    """As `Units.reshard`, for a single time."""
+    Units(module).reshard()
 
 
 def shard_of(tensor: Any, group: Group) -> FlatShard | None:
@@ -245,7 +260,7 @@ def shard_of(tensor: Any, group: Group) -> FlatShard | None:
     each = -(-shape[0] // group.size) * math.prod(shape[1:])  # as torch.chunk divides them
     last = math.prod(shape)
     slices = [(min(r * each, last), min((r + 1) * each, last)) for r in range(group.size)]
-    return FlatShard(shape, _row_major(shape), tuple(slices))
+    return FlatShard(shape, row_major(shape), tuple(slices))
 
 
 def _in_rows(tensor: Any, group: Group) -> bool:

@@ -15,12 +15,14 @@ away of a learner's state is copied there too, in a thread.
 from __future__ import annotations
 
 import functools
+import itertools
 import logging
 import math
+import operator
 import threading
 import weakref
 from collections import UserDict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -37,16 +39,20 @@ from dd_lightning.learner.process.machine import (
     STAGED_FRAGMENTS,
     piece_size,
 )
+from dd_lightning.learner.shards import row_major
 
 log = logging.getLogger(__name__)
 
 MOST_STAGED = 2  # fragments of Θ that wait on the device for their boundary
 MOST_LEAVING = 6  # copies from the device in pinned memory: what two boundaries of `rebase` make
 MOST_BRIEF = 3  # of these, snapshots that stay there until their round is over
-SPAN = 8 * PIECE  # elements that a thread copies at a time
+SPAN = 32 * PIECE  # bytes that a thread copies at a time
 LONGEST_S = 60.0  # bound on the wait for the one tensor that another thread is copying
 CPU = torch.device("cpu")
+KEPT_PACKINGS = 256  # a learner uses one or two for each fragment
 Tensors = Mapping[str, Tensor]
+Like = tuple[str, tuple[int, ...], torch.dtype]  # a tensor's name, shape and dtype
+_DTYPE = operator.attrgetter("dtype")
 
 
 class Event(Protocol):
@@ -152,14 +158,13 @@ class Accelerator:
         """A copy of tensors of the host, from which the device can take them by itself."""
         packing = Packing.of(tensors)
         flat = self.host_memory(packing.num_bytes)
-        packed = Packed(packing, flat, packing.views(flat))
-        _copy_on_host(packed.tensors, tensors, threads)
+        packed = Packed(packing, flat)
+        _copy_on_host(packed, tensors, threads)
         return packed
 
-    def upload(self, tensors: Tensors) -> dict[str, Tensor]:
+    def upload(self, tensors: Tensors) -> Packed:
         """Copies on the device, made by the stream that trains."""
-        packed = self.pinned(tensors)
-        return packed.packing.views(packed.flat.to(self.device, non_blocking=True))
+        return self.pinned(tensors).to(self.device)
 
     def download(self, packed: Packed, is_brief: bool = False) -> Copies:
         """Copies in host memory. Waits only where `MOST_LEAVING` earlier ones are still pinned, as
@@ -167,7 +172,7 @@ class Accelerator:
         for earlier in self._still_pinned()[: 1 - MOST_LEAVING]:
             earlier.land()
         host, event = self.send(packed.flat)
-        copies = Copies(Packed(packed.packing, host, packed.packing.views(host)), event, is_brief)
+        copies = Copies(Packed(packed.packing, host), event, is_brief)
         with self._lock:
             self._leaving.append(weakref.ref(copies))
         return copies
@@ -232,67 +237,90 @@ def accelerator_of(device: torch.device) -> Accelerator | None:
 class Packing:
     """Where tensors lie in one piece of memory: one after the other, each in its own dtype.
 
-    Args:
-        like: (shape, dtype) by name.
+    Attributes:
+        places: by name, the dtype, shape, strides and first element of each.
+        sizes: by name, their elements.
     """
 
-    def __init__(self, like: Mapping[str, tuple[Sequence[int], torch.dtype]]) -> None:
-        self._places = []
+    def __init__(self, like: Sequence[Like]) -> None:
+        self.places: dict[str, tuple[torch.dtype, tuple[int, ...], tuple[int, ...], int]] = {}
+        self.sizes: dict[str, int] = {}
         end = 0
-        for name, (shape, dtype) in like.items():
-            begin = end + -end % dtype.itemsize
-            end = begin + math.prod(shape) * dtype.itemsize
-            self._places.append((name, begin, end, tuple(shape), dtype))
+        for name, shape, dtype in like:
+            first = -(-end // dtype.itemsize)
+            self.places[name] = (dtype, shape, row_major(shape), first)
+            self.sizes[name] = math.prod(shape)
+            end = (first + self.sizes[name]) * dtype.itemsize
+        self.dtypes = {dtype for _, _, dtype in like}
         self.num_bytes = end
 
-    @classmethod
-    def of(cls, tensors: Tensors) -> Packing:
-        """Of such tensors."""
-        return cls({name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()})
+    @staticmethod
+    @functools.lru_cache(KEPT_PACKINGS)
+    def like(like: tuple[Like, ...]) -> Packing:
+        """Return the packing of such tensors, which is the same in every cycle."""
+        return Packing(like)
 
-    @property
-    def sizes(self) -> dict[str, int]:
-        """Elements by name."""
-        return {name: math.prod(shape) for name, _, _, shape, _ in self._places}
+    @staticmethod
+    def of(tensors: Tensors) -> Packing:
+        """Return the packing of these tensors."""
+        if isinstance(tensors, Packed):
+            return tensors.packing
+        return Packing.like(tuple([(name, t.shape, t.dtype) for name, t in tensors.items()]))
 
-    def views(self, flat: Tensor) -> dict[str, Tensor]:
-        """The tensors in a piece of `num_bytes`, of any device."""
-        dtypes = {dtype for *_, dtype in self._places}
-        if len(dtypes) == 1:  # the usual case, in fewer steps
-            dtype = dtypes.pop()
-            lengths = [(end - begin) // dtype.itemsize for _, begin, end, *_ in self._places]
-            pieces = flat.view(dtype).split(lengths)
-            rows = zip(self._places, pieces, strict=True)
-            return {name: piece.view(shape) for (name, _, _, shape, _), piece in rows}
-        return {
-            name: flat[begin:end].view(dtype).view(shape)
-            for name, begin, end, shape, dtype in self._places
+
+class Packed(Mapping[str, Tensor]):
+    """Tensors that lie in one piece of memory, `flat`, on any device.
+
+    A view of a tensor is made when it is asked for, so the thread that reads it pays for it.
+    """
+
+    def __init__(self, packing: Packing, flat: Tensor) -> None:
+        self.packing = packing
+        self.flat = flat
+        self._typed = {
+            dtype: flat[: len(flat) - len(flat) % dtype.itemsize].view(dtype)
+            for dtype in packing.dtypes
         }
-
-
-@dataclass(frozen=True, slots=True)
-class Packed:
-    """Tensors that lie in one piece of memory, `flat`."""
-
-    packing: Packing
-    flat: Tensor
-    tensors: dict[str, Tensor]
 
     @classmethod
     def empty(cls, packing: Packing, device: torch.device) -> Packed:
         """Memory for them."""
         if device.type == "cpu":
-            flat = large_empty(packing.num_bytes, torch.uint8)
-        else:
-            flat = torch.empty(packing.num_bytes, dtype=torch.uint8, device=device)
-        return cls(packing, flat, packing.views(flat))
+            return cls(packing, large_empty(packing.num_bytes, torch.uint8))
+        return cls(packing, torch.empty(packing.num_bytes, dtype=torch.uint8, device=device))
 
     @classmethod
     def of(cls, tensors: Tensors, device: torch.device) -> Packed:
         """A copy of them."""
         packed = cls.empty(Packing.of(tensors), device)
-        copy_into(list(packed.tensors.values()), list(tensors.values()))
+        copy_into(list(packed.values()), list(tensors.values()))
         return packed
+
+    @classmethod
+    def joined(cls, packing: Packing, flats: list[Tensor], device: torch.device) -> Packed:
+        """A copy of vectors of one dtype on that device, made in one operation."""
+        packed = cls.empty(packing, device)
+        (typed,) = packed._typed.values()
+        torch.cat(flats, out=typed)
+        return packed
+
+    def to(self, device: torch.device) -> Packed:
+        """A copy on that device. Nobody waits for it if this one is pinned."""
+        return Packed(self.packing, self.flat.to(device, non_blocking=True))
+
+    def __getitem__(self, name: str) -> Tensor:
+        dtype, shape, strides, first = self.packing.places[name]
+        typed = self._typed[dtype]
+        return typed.as_strided(shape, strides, typed.storage_offset() + first)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self.packing.places
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.packing.places)
+
+    def __len__(self) -> int:
+        return len(self.packing.places)
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,10 +339,10 @@ class Fetched:
         except torch.OutOfMemoryError:  # at the step's boundary there is room
             return None
 
-    def tensors(self, accelerator: Accelerator) -> dict[str, Tensor]:
+    def tensors(self, accelerator: Accelerator) -> Packed:
         """For the stream that trains. Nobody waits."""
         accelerator.use(self.event, self.flat)
-        return self.packing.views(self.flat)
+        return Packed(self.packing, self.flat)
 
 
 def in_pieces(sizes: Mapping[str, int], most: int) -> list[list[str]]:
@@ -336,23 +364,26 @@ def copy_into(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     Up to torch 2.10, CUDA's `_foreach_copy_` silently writes all targets in the first one's dtype
     (pytorch/pytorch#173531).
     """
-    groups: dict[tuple[torch.dtype, torch.dtype], tuple[list[Tensor], list[Tensor]]] = {}
-    for target, source in zip(targets, sources, strict=True):
-        group = groups.setdefault((target.dtype, source.dtype), ([], []))
-        group[0].append(target)
-        group[1].append(source)
-    for group in groups.values():
-        torch._foreach_copy_(*group, non_blocking=True)
+    kinds = list(zip(map(_DTYPE, targets), map(_DTYPE, sources), strict=True))
+    for kind in dict.fromkeys(kinds):
+        is_of_kind = [other == kind for other in kinds]
+        alike = (list(itertools.compress(tensors, is_of_kind)) for tensors in (targets, sources))
+        torch._foreach_copy_(*alike, non_blocking=True)
 
 
 def _copy_on_host(targets: Tensors, sources: Tensors, threads: int) -> None:
     """Copy each source into the contiguous target of its name, in so many threads."""
-    if threads == 1 or sum(one.numel() for one in targets.values()) <= SPAN:
-        copy_into(list(targets.values()), [sources[name] for name in targets])
+    if isinstance(targets, Packed) and isinstance(sources, Packed):
+        pairs = [(targets.flat, sources.flat)]  # the callers have packed them alike
+    else:
+        pairs = [(target, sources[name]) for name, target in targets.items()]
+    if threads == 1 or sum(target.nbytes for target, _ in pairs) <= SPAN:
+        copy_into([target for target, _ in pairs], [source for _, source in pairs])
         return
     spans: list[tuple[Tensor, Tensor]] = []
-    for name, target in targets.items():
-        spans += zip(target.view(-1).split(SPAN), sources[name].flatten().split(SPAN), strict=True)
+    for target, source in pairs:
+        size = SPAN // target.element_size()
+        spans += zip(target.view(-1).split(size), source.flatten().split(size), strict=True)
     for _ in in_threads(lambda span: span[0].copy_(span[1]), spans, threads):
         pass
 
@@ -370,8 +401,7 @@ class Copies(UserDict[str, Tensor]):
     """
 
     def __init__(self, packed: Packed, event: Event, is_brief: bool = False) -> None:
-        self.data = packed.tensors  # as it is: a copy of the table would cost a step boundary time
-        self._packed = packed
+        self.data: Packed = packed  # type: ignore[assignment]
         self._event = event
         self._lock = threading.Lock()
         self.is_pinned, self.is_brief = True, is_brief
@@ -390,15 +420,15 @@ class Copies(UserDict[str, Tensor]):
         with self._lock:
             if self.is_pinned:
                 self.wait()
-                landed = Packed.empty(self._packed.packing, CPU)
-                _copy_on_host(landed.tensors, self.data, threads)
-                self._packed, self.data, self.is_pinned = landed, landed.tensors, False
+                landed = Packed.empty(self.data.packing, CPU)
+                _copy_on_host(landed, self.data, threads)
+                self.data, self.is_pinned = landed, False
 
     def pinned(self, accelerator: Accelerator, threads: int = 1) -> Packed:
         """Wait for them, and return them in pinned memory; in any thread."""
         with self._lock:
             self.wait()
-            return self._packed if self.is_pinned else accelerator.pinned(self.data, threads)
+            return self.data if self.is_pinned else accelerator.pinned(self.data, threads)
 
     def __getitem__(self, name: str) -> Tensor:
         if not self.is_brief:
@@ -407,17 +437,14 @@ class Copies(UserDict[str, Tensor]):
             self.wait()
         return self.data[name]
 
-    def near(self, accelerator: Accelerator) -> dict[str, Tensor]:
+    def near(self, accelerator: Accelerator) -> Packed:
         """On the device again. Nobody waits for it."""
         if accelerator.brought is not None and accelerator.brought[0] is self:
             return accelerator.brought[1].tensors(accelerator)
         if not self.is_pinned:
             return accelerator.upload(self.data)
         accelerator.use(self._event)
-        return {
-            name: tensor.to(accelerator.device, non_blocking=True)
-            for name, tensor in self.data.items()
-        }
+        return self.data.to(accelerator.device)
 
 
 class Late:
@@ -510,7 +537,7 @@ class Staged(UserDict[str, Tensor]):
             if self.is_done:
                 self._brought = None
 
-    def near(self, accelerator: Accelerator) -> dict[str, Tensor]:
+    def near(self, accelerator: Accelerator) -> Packed:
         """On the device, once: nobody waits. What was not brought there is copied now."""
         self.is_done = True
         near, self._near = self._near, None

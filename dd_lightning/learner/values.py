@@ -10,11 +10,12 @@ for (`transfers.py`).
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 import torch
@@ -23,29 +24,23 @@ from torch.optim import Optimizer
 
 from dd_lightning.algorithm import MuonWithAdamW, head_names
 from dd_lightning.algorithm.codecs import dtype_name
-from dd_lightning.algorithm.fragments import (
-    canonical_name,
-    embedding_names,
-    index_of,
-    shape_of,
-    split_name,
-)
+from dd_lightning.algorithm.fragments import canonical_name, embedding_names, split_name
 from dd_lightning.algorithm.owners import connect_owners
 from dd_lightning.errors import SettingError, some_names
 from dd_lightning.learner.checks.undone import UndoCheck
 from dd_lightning.learner.group import Group, Op, Order
 from dd_lightning.learner.shards import (
+    Units,
     full_shape,
     gather,
-    give_up_whole,
     is_encoded,
     is_sharded,
     mark,
     on_every_rank,
-    reshard,
     scatter,
 )
 from dd_lightning.learner.state.entries import Entries, is_plain, stepped_by
+from dd_lightning.learner.state.located import Located, Locator
 from dd_lightning.learner.state.masters import MasterCopies
 from dd_lightning.learner.state.sample import rounded_sample, sample_of, spread
 from dd_lightning.learner.transfers import (
@@ -89,6 +84,7 @@ class ModelValues:
 
     Attributes:
         left: tensors of the layout that are no longer merged there, with the reason.
+        came: names of the tensors that the syncer has sent, whole or in part.
 
     Raises:
         ValueError: no trainable parameter, or one of a dtype that cannot travel.
@@ -101,7 +97,8 @@ class ModelValues:
         self._stand_ins: dict[str, Tensor] = {}  # for tensors that no longer fit the layout
         self._frozen: set[str] = set()  # when the run began, and never trained here
         self._at_first_frozen: set[str] = set()  # whole tensors, of the whole layout
-        self._came: set[str] = set()  # from the syncer
+        self.came: set[str] = set()
+        self._came: set[str] = set()  # the same, by the names of their parts
         self._fragments: tuple[tuple[str, ...], ...] = ()
         self._original: dict[str, Tensor] = {}  # buffers that have not changed yet
         self._changed: dict[str, Late] = {}  # whether they have, where it was asked
@@ -120,6 +117,7 @@ class ModelValues:
         self.infos = (*self._parameters(kinds), *self._buffers(module))
         devices = {tensor.device for tensor in self._tensors.values()}
         self._device = next((one for one in devices if one.type != "cpu"), torch.device("cpu"))
+        self._locate = Locator(self.entries, self._whole, self._device)
         self._accelerator = accelerator_of(self._device)
         self.staging = Staging(self._accelerator)
         self._piece_size: int | None = None  # elements that move at a time where they do not
@@ -229,13 +227,14 @@ class ModelValues:
         self.buffers |= {info.name for info in buffers}
         placed = self.covered.difference(self.left)
         self._original = {name: one for name, one in self._original.items() if name in placed}
+        self._locate.keep(itertools.chain(*fragments))
         if self._accelerator is not None and fragments:
             self._plan_copies(self._accelerator)
 
     def _plan_copies(self, accelerator: Accelerator) -> None:
         """By what travels from the start; a frozen base model does not count."""
         moving = [[n for n in names if n not in self._frozen] for names in self._fragments]
-        packings = [self._packing(names) for names in moving]
+        packings = [_packing(self._locate(sorted(names))) for names in moving]
         largest = max(sum(packing.sizes.values()) for packing in packings)
         model = sum(math.prod(info.shape) for info in self.infos)
         self._piece_size = accelerator.piece_size(largest, model)
@@ -247,18 +246,7 @@ class ModelValues:
         """As many at a time as may be on the device."""
         if self._piece_size is None:
             return [list(names)]
-        return in_pieces(self._packing(names).sizes, self._piece_size)
-
-    def _packing(self, names: Collection[str]) -> Packing:
-        """Of such tensors, or rows of tensors, by name."""
-        like = {}
-        for name in sorted(names):
-            whole, rows = split_name(name)
-            shape = full_shape(self._whole(whole)) if name[0] == _NOW else self._shapes[whole]
-            if rows is not None:
-                shape = shape_of(rows, shape)
-            like[name] = (shape, self.dtype(name))
-        return Packing(like)
+        return in_pieces(_packing(self._locate(sorted(names))).sizes, self._piece_size)
 
     @property
     def num_fragments(self) -> int:
@@ -269,11 +257,6 @@ class ModelValues:
     def covered(self) -> set[str]:
         """Names of the tensors that are in its fragments, whole or in part."""
         return {split_name(name)[0] for names in self._fragments for name in names}
-
-    @property
-    def came(self) -> set[str]:
-        """Names of the tensors that the syncer has sent, whole or in part."""
-        return {split_name(name)[0] for name in self._came}
 
     @property
     def constants(self) -> set[str]:
@@ -295,6 +278,7 @@ class ModelValues:
     def prepare(self, optimizers: Sequence[Optimizer]) -> None:
         """The user's hooks are done, and the global weights are about to be loaded."""
         self.entries.refresh()
+        self._locate.keep(itertools.chain(*self._fragments))  # the module may have moved
         self.use_optimizers(optimizers)
         self.take_buffers_as_they_are()
 
@@ -323,9 +307,9 @@ class ModelValues:
             self._settle(name)
         self._has_looked = True
 
-    def dtype(self, name: str) -> torch.dtype:
-        """Dtype in which the module holds it."""
-        return self._whole(name).dtype
+    def dtypes(self, names: Iterable[str]) -> list[torch.dtype]:
+        """Dtypes in which the module holds these tensors."""
+        return [found.tensor.dtype for found in self._locate(names)]
 
     def read(self, fragment: int) -> Mapping[str, Tensor]:
         """Copies in host memory: parameters that are trained, and the buffers that have changed."""
@@ -337,12 +321,12 @@ class ModelValues:
             self.staging.expect(snapshot)
         return snapshot
 
-    def read_whole(self, fragment: int) -> dict[str, Tensor]:
+    def read_whole(self, fragment: int) -> Mapping[str, Tensor]:
         """As `read`, with every buffer (version 0 of a run). While nobody trains."""
         names = [n for n in self._fragments[fragment] if n in self._came or self._trains(n)]
         return self._waited_for(names)
 
-    def read_like(self, fragment: int, tensors: Collection[str]) -> dict[str, Tensor]:
+    def read_like(self, fragment: int, tensors: Collection[str]) -> Mapping[str, Tensor]:
         """Copies of those that are named. While nobody trains."""
         names = [name for name in self._fragments[fragment] if name in tensors]
         return self._waited_for(names)
@@ -350,7 +334,12 @@ class ModelValues:
     def own(self, fragment: int) -> Mapping[str, Tensor]:
         """What `read` copies, where it is: to compute with before the next write."""
         names = self._moving(fragment)
-        return self._waited_for(names) if self._piece_size else self._in_place(names)
+        if self._piece_size:
+            return self._waited_for(names)
+        located = self._locate(names)
+        if any(found.is_sharded for found in located):
+            return self._copied(names)
+        return {found.name: _detached(found.tensor) for found in located}
 
     def read_named(self, names: Collection[str]) -> Mapping[str, Tensor]:
         """As `read`, of any of the module's tensors; sparse ones are made dense."""
@@ -361,7 +350,7 @@ class ModelValues:
     def whole_named(self, name: str) -> Tensor:
         """Any of the module's tensors on its device: in place, unless it is in shards."""
         tensor = self._held(_NOW + name)
-        return self._copied([_NOW + name]).tensors[_NOW + name] if is_sharded(tensor) else tensor
+        return self._copied([_NOW + name])[_NOW + name] if is_sharded(tensor) else tensor
 
     @torch.no_grad()
     def write_named(self, tensors: Mapping[str, Tensor]) -> None:
@@ -369,9 +358,6 @@ class ModelValues:
         if tensors:
             near = self._on_device({_NOW + name: tensor for name, tensor in tensors.items()})
             self._write(sorted(near), near)
-
-    def _in_place(self, names: Sequence[str]) -> dict[str, Tensor]:
-        return {name: self._tensor(name).detach() for name in names}
 
     def near(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
         """These tensors on the module's device; in host memory where fragments move in pieces."""
@@ -390,17 +376,29 @@ class ModelValues:
     @torch.no_grad()
     def _copied(self, names: Sequence[str]) -> Packed:
         """One after the other in memory, by name, so that they can be sent without another copy."""
-        return Packed.of({name: self._dense(name) for name in sorted(names)}, self._device)
+        located = self._locate(sorted(names))
+        packing = _packing(located)
+        flats = [found.flat for found in located if found.flat is not None]
+        if len(flats) == len(located) and len(packing.dtypes) == 1:
+            return Packed.joined(packing, flats, self._device)
+        packed = Packed.empty(packing, self._device)
+        self._copy_out(located, packed)
+        return packed
+
+    def _copy_out(self, located: Sequence[Located], packed: Packed) -> None:
+        tensors = (found.tensor for found in located)
+        dense = [own if own.layout == torch.strided else own.to_dense() for own in tensors]
+        copy_into([packed[found.name] for found in located], dense)
 
     def _to_host(self, packed: Packed) -> Mapping[str, Tensor]:
-        return packed.tensors if self._accelerator is None else self._accelerator.download(packed)
+        return packed if self._accelerator is None else self._accelerator.download(packed)
 
-    def _waited_for(self, names: Sequence[str]) -> dict[str, Tensor]:
+    def _waited_for(self, names: Sequence[str]) -> Packed:
         if self._accelerator is None:
-            return self._copied(names).tensors
-        host = Packed.empty(self._packing(names), CPU).tensors
+            return self._copied(names)
+        host = Packed.empty(_packing(self._locate(sorted(names))), CPU)
         for piece in self._pieces(names):
-            for name, tensor in self._copied(piece).tensors.items():
+            for name, tensor in self._copied(piece).items():
                 host[name].copy_(tensor)
         return host
 
@@ -414,7 +412,7 @@ class ModelValues:
             self._accelerator.brought = None
 
     def _write_merged(self, names: list[str], near: dict[str, Tensor]) -> None:
-        for name in self._original.keys() & names:
+        for name in filter(self._original.__contains__, names):
             # where no learner has reported a change yet, one that was made here since is kept
             own = self._tensor(name)
             came = near[name].to(own.device, non_blocking=True)
@@ -425,38 +423,39 @@ class ModelValues:
 
     def _write(self, names: list[str], near: Mapping[str, Tensor]) -> None:
         with self._lasting(names):
-            self._copy_in(names, [near[name] for name in names])
+            self._copy_in(self._locate(names), [near[name] for name in names])
 
     @contextlib.contextmanager
     def _lasting(self, names: Sequence[str]) -> Iterator[None]:
         """What the block writes into these tensors reaches the optimizers' master copies too."""
-        wholes = sorted({split_name(name)[0] for name in names})
-        in_layout = [name for name in wholes if name in self._tensors and name not in self.left]
-        with self._masters.moving(map(self._held, wholes)), self._undo.merging(in_layout):
+        # Usually neither of the two needs the tensors, so they are looked up only on demand.
+        in_layout = (n for n in _wholes(names) if n in self._tensors and n not in self.left)
+        with self._masters.moving(map(self._held, _wholes(names))), self._undo.merging(in_layout):
             yield
 
-    def _copy_in(self, names: Sequence[str], values: Sequence[Tensor]) -> None:
-        pairs = [(self._tensor(name), value) for name, value in zip(names, values, strict=True)]
-        for own, value in pairs:
-            if own.is_sparse:
+    def _copy_in(self, located: Sequence[Located], values: Sequence[Tensor]) -> None:
+        targets = []
+        sources = []
+        for found, value in zip(located, values, strict=True):
+            own = found.tensor
+            if found.flat is None and own.is_sparse:
                 own.copy_(value.to(own.device).to_sparse(own.sparse_dim()))
-        pairs = [(own, value) for own, value in pairs if not own.is_sparse]
-        copy_into([own for own, _ in pairs], [value for _, value in pairs])
+            else:
+                targets.append(own)
+                sources.append(value)
+        copy_into(targets, sources)
 
     def _arriving(self, fragment: int, tensors: Mapping[str, Tensor]) -> list[str]:
         """Their names in order, without the buffers that this learner keeps for itself."""
-        self._came.update(tensors)
-        names = [name for name in self._fragments[fragment] if name in tensors]
+        given = set(tensors)
+        self.came.update(_wholes(given - self._came))
+        self._came |= given
+        names = [name for name in self._fragments[fragment] if name in given]
         return [name for name in names if name not in self.buffers or self._is_merged(name)]
 
     def _tensor(self, name: str) -> Tensor:
         """In place; not of a sharded parameter, whose rows lie on several ranks."""
-        whole, (_, rows) = self._whole(name), split_name(name)
-        return whole if rows is None else whole.detach()[index_of(rows)]
-
-    def _dense(self, name: str) -> Tensor:
-        tensor = self._tensor(name)
-        return tensor if tensor.layout == torch.strided else tensor.detach().to_dense()
+        return self._locate([name])[0].tensor
 
     def _whole(self, name: str) -> Tensor:
         """What it is, or has rows of."""
@@ -510,7 +509,12 @@ class ModelValues:
         return sample_of(self._tensor(self._sampled(name)))
 
     def _moving(self, fragment: int) -> list[str]:
-        return [name for name in self._fragments[fragment] if self._moves(name)]
+        frozen, buffers = self._frozen, self.buffers
+        return [
+            name
+            for name in self._fragments[fragment]
+            if not (name in frozen or name in buffers) or self._moves(name)
+        ]
 
     def _moves(self, name: str) -> bool:
         if name not in self.buffers:
@@ -547,6 +551,19 @@ class ModelValues:
     def keep_queues(self, names: Collection[str]) -> None:
         """The run has taken these buffers for queues, perhaps before this process joined."""
         self.left |= dict.fromkeys(self.buffers.intersection(names), Why.QUEUE)
+
+
+def _packing(located: Sequence[Located]) -> Packing:
+    return Packing.like(tuple([found.like for found in located]))
+
+
+def _detached(tensor: Tensor) -> Tensor:
+    return tensor.detach() if tensor.requires_grad else tensor
+
+
+def _wholes(names: Iterable[str]) -> Iterator[str]:
+    """Yield the tensors that these names are, or have rows of, each once and in order."""
+    yield from sorted({split_name(name)[0] for name in names})
 
 
 def _how_changed(before: Tensor, now: Tensor) -> Tensor:
@@ -606,6 +623,14 @@ class GroupValues(ModelValues):
             mark(self._root, group)
         super().__init__(module, optimizers)
         self._connects = is_first and self._device.type != "cpu"
+        self._found_units: tuple[int, Units] | None = None  # with the module's scans until then
+        self._followed_looks = 0
+
+    @property
+    def _units(self) -> Units:
+        if self._found_units is None or self._found_units[0] != self.entries.scans:
+            self._found_units = self.entries.scans, Units(self._root)
+        return self._found_units[1]
 
     def prepare(self, optimizers: Sequence[Optimizer]) -> None:
         """Also connects the ranks that will exchange shards, so all of them call it.
@@ -614,6 +639,7 @@ class GroupValues(ModelValues):
         pass torch's cache may hold all that was free, and NCCL cannot reclaim it.
         """
         super().prepare(optimizers)
+        self._found_units = None
         if self._connects and any(map(is_sharded, self._tensors.values())):
             self._group.connect_leader(self._device)
             for muon in (one for one in optimizers if isinstance(one, MuonWithAdamW)):
@@ -628,36 +654,27 @@ class GroupValues(ModelValues):
         self._order(Op.UNITE, [_NOW + name])
         return on_every_rank(tensor)
 
-    def _in_place(self, names: Sequence[str]) -> dict[str, Tensor]:
-        if any(is_sharded(self._whole(name)) for name in names):
-            return self._copied(names).tensors
-        return super()._in_place(names)
-
-    @torch.no_grad()
-    def _copied(self, names: Sequence[str]) -> Packed:
+    def _copy_out(self, located: Sequence[Located], packed: Packed) -> None:
         """Shards come from their ranks straight to their place."""
-        sharded = [name for name in sorted(names) if is_sharded(self._whole(name))]
-        if not sharded:
-            return super()._copied(names)
-        self._order(Op.READ, sharded)
-        packed = Packed.empty(self._packing(names), self._device)
-        self._gather(sharded, packed.tensors)
-        others = sorted(set(names) - set(sharded))
-        copy_into([packed.tensors[n] for n in others], [self._dense(n) for n in others])
-        return packed
+        if sharded := [found.name for found in located if found.is_sharded]:
+            self._order(Op.READ, sharded)
+            self._gather(sharded, packed)
+        super()._copy_out([found for found in located if not found.is_sharded], packed)
 
     def _write(self, names: list[str], near: Mapping[str, Tensor]) -> None:
         self._order(Op.WRITE, names)
         self._put(names, near)
 
     def _order(self, op: Op, names: list[str]) -> None:
-        self._group.order(op, data=msgspec.msgpack.encode(names))
+        self._group.order(op, self.entries.looks, data=msgspec.msgpack.encode(names))
 
     @torch.no_grad()
     def follow(self, order: Order) -> None:
         """Take part in a read or write of rank 0."""
         names = msgspec.msgpack.decode(order.data, type=list[str])
-        self.entries.refresh()
+        if order.numbers[0] != self._followed_looks:  # all ranks see new submodules at one time
+            self._followed_looks = order.numbers[0]
+            self.entries.refresh()
         if order.op == Op.WRITE:
             self._put(names, {})
         elif order.op == Op.UNITE:
@@ -667,26 +684,28 @@ class GroupValues(ModelValues):
 
     def _gather(self, names: Sequence[str], into: Mapping[str, Tensor]) -> None:
         """`into`: empty but on rank 0."""
-        give_up_whole(self._root)
+        self._units.give_up_whole()
         with self._group.at_once():
             for name in names:
                 gather(self._whole(name), self._group, split_name(name)[1], into.get(name))
 
     def _put(self, names: Sequence[str], values: Mapping[str, Tensor]) -> None:
         """`values`: empty but on rank 0."""
-        reshard(self._root)
+        self._units.reshard()
         with self._lasting(names):
             self._spread(names, values)
 
     def _spread(self, names: Sequence[str], values: Mapping[str, Tensor]) -> None:
-        plain = [name for name in names if not is_sharded(self._whole(name))]
+        located = self._locate(sorted(names))
         with self._group.at_once():
-            for name in sorted(set(names) - set(plain)):
-                scatter(self._whole(name), values.get(name), self._group, split_name(name)[1])
-        if plain:
-            packed = Packed.empty(self._packing(plain), self._device)
-            places = [packed.tensors[name] for name in plain]
+            for found in located:
+                if found.is_sharded:
+                    rows = split_name(found.name)[1]
+                    scatter(found.tensor, values.get(found.name), self._group, rows)
+        if plain := [found for found in located if not found.is_sharded]:
+            packed = Packed.empty(_packing(plain), self._device)
+            places = list(packed.values())
             if self._group.leads:
-                copy_into(places, [values[name] for name in plain])
+                copy_into(places, [values[name] for name in packed])
             self._group.broadcast(packed.flat)
             self._copy_in(plain, places)

@@ -83,8 +83,8 @@ class Values(Protocol):
         """Copy `tensors` into place, cast to each tensor's own dtype."""
         ...
 
-    def dtype(self, name: str) -> torch.dtype:
-        """Dtype in which the learner holds that tensor."""
+    def dtypes(self, names: Collection[str]) -> list[torch.dtype]:
+        """Dtypes in which the learner holds these tensors."""
         ...
 
 
@@ -683,11 +683,12 @@ class LearnerCore:
             state.base = None
             if mode != "rebase" and state.last_sent is not None:
                 state.last_sent = replace(state.last_sent, reference=None)
-        is_exact = all(tensor.dtype == values.dtype(name) for name, tensor in came.items())
+        dtypes = dict(zip(came, values.dtypes(came), strict=True))
+        is_exact = [tensor.dtype for tensor in came.values()] == list(dtypes.values())
         if self.deltas and is_exact and not self._keeps_base:
             state.anchor = came  # in host memory already: no second copy, none from the device
         elif self._keeps_base or self.deltas:
-            as_held = values.kept({name: t.to(values.dtype(name)) for name, t in arrived.items()})
+            as_held = values.kept({name: t.to(dtypes[name]) for name, t in arrived.items()})
             state.base = as_held if self._keeps_base else None
             if mode == "overwrite" and state.base is not None and state.last_sent is not None:
                 state.last_sent = replace(state.last_sent, reference=as_held)
@@ -936,12 +937,17 @@ def rebased(
     Buffers (a difference of running statistics may leave their range) and tensors that `base`
     or `own` lacks are taken as they arrived.
     """
-    return {
-        name: new
-        if name in buffers or name not in base or name not in own
-        else _widened(new) + (_widened(own[name]) - _widened(base[name]))
-        for name, new in arrived.items()
-    }
+    found = dict(arrived)
+    names = [name for name in found if name not in buffers and name in base and name in own]
+    if not names:
+        return found
+    ours, starts = [own[name] for name in names], [base[name] for name in names]
+    if all(tensor.dtype == torch.float32 for tensor in ours):
+        moved = list(torch._foreach_sub(ours, starts))
+    else:  # one by one, so that no widened copy of the whole fragment is in memory
+        moved = [_widened(tensor) - start for tensor, start in zip(ours, starts, strict=True)]
+    torch._foreach_add_(moved, [found[name] for name in names])
+    return found | dict(zip(names, moved, strict=True))
 
 
 def mixed(own: Tensors, arrived: Tensors, alpha: float) -> Tensors:

@@ -83,7 +83,8 @@ def measure(options: argparse.Namespace, dtype: torch.dtype, threads: int) -> di
     )
     # What the device would allocate must not take blocks from the host's pool.
     on_device = transfers.Packed.of(weights, transfers.CPU)
-    device = mock.patch.object(values, "Packed", SimpleNamespace(of=lambda *_: on_device))
+    stand_in = SimpleNamespace(of=lambda *_: on_device, joined=lambda *_: on_device)
+    device = mock.patch.object(values, "Packed", stand_in)
     copy = torch.from_numpy(np.empty(held.data.nbytes, np.uint8))
     seconds = defaultdict(list)
 
@@ -100,7 +101,7 @@ def measure(options: argparse.Namespace, dtype: torch.dtype, threads: int) -> di
     for _ in range(WARM_ROUNDS + options.rounds):
         with device:  # in bfloat16, the global weights come back as the device has rounded them
             anchor = codec.tensors(held) if dtype == torch.float32 else model_values.kept(weights)
-            for tensor in on_device.tensors.values():
+            for tensor in getattr(on_device, "tensors", on_device).values():
                 tensor.mul_(1.01)
             upload = Contribution(header, model_values.read(0), anchor, owed=owed)
         with timed("up"):

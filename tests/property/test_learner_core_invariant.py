@@ -45,8 +45,8 @@ class Scalar:
     def write(self, fragment, tensors):
         self.theta.copy_(tensors["p"])
 
-    def dtype(self, name):
-        return torch.float64
+    def dtypes(self, names):
+        return [torch.float64 for _ in names]
 
 
 class Fleet:

@@ -48,8 +48,8 @@ class Scalars:
         for name, tensor in tensors.items():
             self.tensors[fragment][name].copy_(tensor)
 
-    def dtype(self, name):
-        return self.tensors[0]["p0"].dtype
+    def dtypes(self, names):
+        return [self.tensors[0]["p0"].dtype for _ in names]
 
     def move(self, by):
         for i, tensors in enumerate(self.tensors):

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from dd_lightning.learner.counting import StepCounter, TokenCounter
-from dd_lightning.learner.transfers import Packing, accelerator_of, in_pieces
+from dd_lightning.learner.transfers import Packed, Packing, accelerator_of, in_pieces
 
 pytestmark = pytest.mark.unit
 
@@ -22,7 +22,7 @@ def test_packed_tensors_keep_their_dtype_and_leave_no_gap_where_they_have_one():
         "d": torch.rand(0),
     }
     packing = Packing.of(tensors)
-    views = packing.views(torch.zeros(packing.num_bytes, dtype=torch.uint8))
+    views = Packed(packing, torch.zeros(packing.num_bytes, dtype=torch.uint8))
     for name, tensor in tensors.items():
         views[name].copy_(tensor)
     assert packing.num_bytes == 8 + 16 + 4  # a float32 begins at a multiple of four

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, cast
 
@@ -95,8 +95,8 @@ class SavedValues:
         before = self._fragments[fragment].items()
         self._fragments[fragment] = {n: tensors.get(n, old).to(old.dtype) for n, old in before}
 
-    def dtype(self, name: str) -> torch.dtype:
-        return self._dtypes.get(name, torch.float32)
+    def dtypes(self, names: Collection[str]) -> list[torch.dtype]:
+        return [self._dtypes.get(name, torch.float32) for name in names]
 
 
 class SavedLink(LearnerLink):

@@ -43,6 +43,8 @@ class Entries:
         renamed: those of `tied` that are a tensor's only name by now.
         extra_states: the modules that have `get_extra_state`, by that entry of the `state_dict`.
         lazy: names of tensors that have no shape yet.
+        scans: how often the module was scanned.
+        looks: how often it was scanned, or compared with the last scan.
     """
 
     def __init__(self, module: nn.Module) -> None:
@@ -52,8 +54,11 @@ class Entries:
         self.renamed: set[str] = set()
         self.extra_states: dict[str, nn.Module] = {}
         self.lazy: list[str] = []
-        self._tables: list[Any] = []
-        self._identities: list[int] = []
+        self.scans = self.looks = 0
+        self._empty: list[Any] = []  # tables that were so at the last scan
+        self._tables: list[Any] = []  # the others of parameters and submodules
+        self._with_buffers: list[nn.Module] = []
+        self._contents: tuple[object, ...] = ()
         self._scan()
 
     def find(self, name: str) -> Tensor | None:
@@ -68,20 +73,32 @@ class Entries:
         return found
 
     def refresh(self) -> None:
-        """Scan the module again if any of its tensors or submodules is another object by now."""
-        if self.lazy or self._identities != self._present_identities():
+        """Scan the module again if a parameter or submodule is another object by now, or if it has
+        other buffers. One that is merely replaced, as many are in each step, needs no scan."""
+        self.looks += 1
+        if self.lazy or any(self._empty) or self._contents != self._present_contents():
             self._scan()
 
-    def _present_identities(self) -> list[int]:
-        return list(map(id, itertools.chain.from_iterable(map(_VALUES, self._tables))))
+    def _present_contents(self) -> tuple[object, ...]:
+        identities = list(map(id, itertools.chain.from_iterable(map(_VALUES, self._tables))))
+        buffers = [
+            (key, type(buffer), key in owner._non_persistent_buffers_set)
+            for owner in self._with_buffers
+            for key, buffer in owner._buffers.items()
+        ]
+        return identities, buffers
 
     def _scan(self) -> None:
+        self.scans += 1
+        self.looks += 1
         before = self.by_name
         self.by_name = {}
         self.tied = {}
         self.extra_states = {}
         self.lazy = []
+        self._empty = []
         self._tables = []
+        self._with_buffers = []
         present = dict(self._walk())
         moved = {id(entry.tensor): name for name, entry in before.items() if name not in present}
         self.renamed = set()
@@ -99,11 +116,16 @@ class Entries:
                 self.by_name[name] = entry
             else:
                 self.tied[name] = first
-        self._identities = self._present_identities()
+        self._contents = self._present_contents()
 
     def _walk(self) -> Iterator[tuple[str, Entry]]:
         for prefix, owner in self.module.named_modules(remove_duplicate=False):
-            self._tables += (owner._parameters, owner._buffers, owner._modules)
+            for table in (owner._parameters, owner._modules):
+                (self._tables if table else self._empty).append(table)
+            if owner._buffers:
+                self._with_buffers.append(owner)
+            else:
+                self._empty.append(owner._buffers)
             path = f"{prefix}." if prefix else ""
             if type(owner).get_extra_state is not nn.Module.get_extra_state:
                 self.extra_states[canonical_name(f"{path}_extra_state")] = owner

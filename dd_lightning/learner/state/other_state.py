@@ -77,6 +77,8 @@ class OtherState:
         self._averages: dict[str, Tensor] = {}  # that came after the last step
         self._masks: dict[str, Tensor] = {}  # of pruned weights, as the run stores them
         self._steps = 0
+        self._scans = 0  # of the module, when these had appeared or gone:
+        self._appeared_or_gone: set[str] = set()
         self._first_states = [*map(self._extra_state, self._entries.extra_states)]
 
     # ------------------------------------------------------------------ the start
@@ -300,14 +302,15 @@ class OtherState:
         assert self._watch is not None  # it has started
         self._entries.refresh()
         # Merges change the tensors that came, and `ModelValues` sees what else does.
-        self._watch.forget(self._values.came)
+        self._watch.forget(self._values.came.intersection(self._watch.digests))
         changed = self._watch.look().union(changed)
         self._changed |= changed
         self._values.began_to_change(changed)
+        if self._scans != self._entries.scans:
+            self._scans = self._entries.scans
+            self._appeared_or_gone = self._entries.by_name.keys() ^ self._at_start
         names = self._changed.union(
-            self._entries.by_name.keys() ^ self._at_start,
-            self._entries.renamed,
-            self._values.left,
+            self._appeared_or_gone, self._entries.renamed, self._values.left
         )
         first = {record.name: record for record in self._first_states}
         for name in self._entries.extra_states.keys() - self._changed_states:
