@@ -36,6 +36,7 @@ import torch
 import webdataset as wds
 from PIL import Image
 from tokenizers import Tokenizer
+from torchvision import transforms
 from torchvision.transforms import v2
 
 from dd_lightning.tasks.streaming import CaptionStreamDataModule, TextStreamDataModule
@@ -65,6 +66,15 @@ class Model:
 
     def encode_caption(self, text: str) -> tuple[torch.Tensor, bool]:
         return torch.zeros(77, dtype=torch.int64), False
+
+
+class WideCrops(Model):
+    """It crops as CLIP does."""
+
+    def image_transform(self, train: bool) -> Callable[[Any], torch.Tensor]:
+        bicubic = transforms.InterpolationMode.BICUBIC
+        crop = transforms.RandomResizedCrop(224, (0.9, 1.0), interpolation=bicubic)
+        return transforms.Compose([crop, transforms.ToTensor()])  # type: ignore[no-any-return]
 
 
 def documents() -> list[str]:
@@ -206,8 +216,8 @@ def plain_webdataset(folder: Path, model: Model) -> Iterator[int]:
     """Yield the number of images in each batch of the pipeline in webdataset's manual."""
     tars = sorted(map(str, folder.glob("*.tar")))
     samples = wds.WebDataset(tars, resampled=True, shardshuffle=False).shuffle(1000).decode("pil")
-    transforms = model.image_transform(True), lambda text: model.encode_caption(text)[0]
-    batches = samples.to_tuple("jpg", "txt").map_tuple(*transforms).batched(IMAGES)
+    maps = model.image_transform(True), lambda text: model.encode_caption(text)[0]
+    batches = samples.to_tuple("jpg", "txt").map_tuple(*maps).batched(IMAGES)
     return (len(pixels) for pixels, _ in batches)
 
 
@@ -343,12 +353,22 @@ def bench_photos(folder: Path, tokenizer: Path, options: Any) -> None:
     compare_starts([tars, rows], tokenizer, 1, more=1)
 
 
+def bench_crops(folder: Path, tokenizer: Path, options: Any) -> None:
+    """Compare the rates for photos of two sizes under CLIP's crops."""
+    model = WideCrops(tokenizer)
+    for size in ((640, 480), (2048, 1365)):
+        tars = write_tars(folder / f"{size[0]} wide", jpegs(128, size, 4), 32)
+        name = f"photos of {size[0]} x {size[1]}"
+        compare(name, our_batches(tars, model), plain_webdataset(tars, model), options)
+
+
 BENCHMARKS = {
     "sizes": bench_sizes,
     "shards": bench_shards,
     "bytes": bench_bytes,
     "rates": bench_rates,
     "photos": bench_photos,
+    "crops": bench_crops,
 }
 
 

@@ -6,8 +6,8 @@ import html
 import io
 import os
 import re
-from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -95,21 +95,42 @@ def decode_image(encoded: bytes) -> Image:
     Raises:
         BadSample: it is no image, is cut off, or has more pixels than Pillow allows.
     """
-    from PIL import Image, ImageOps
+    return load_image(open_image(encoded))
+
+
+@contextmanager
+def _as_bad_sample(encoded: bytes = b"") -> Iterator[None]:
+    from PIL import Image
 
     try:
-        image: Any = Image.open(io.BytesIO(encoded))
-        if Image.MAX_IMAGE_PIXELS and image.width * image.height > Image.MAX_IMAGE_PIXELS:
-            raise Image.DecompressionBombError(f"{image.width} x {image.height} pixels")
-        image.load()
-        with suppress(Exception):  # broken EXIF, whatever it raises, leaves the pixels good
-            ImageOps.exif_transpose(image, in_place=True)
+        yield
     except (Image.DecompressionBombError, Image.DecompressionBombWarning) as error:
         raise BadSample("too large an image", error) from None
     except Image.UnidentifiedImageError:
         raise BadSample("no image", f"it begins with {encoded[:16]!r}") from None
     except Exception as error:  # each of Pillow's decoders has errors of its own
         raise BadSample("damaged image", error) from None
+
+
+def open_image(encoded: bytes) -> Any:
+    """Read only an image's header: the first half of `decode_image`."""
+    from PIL import Image
+
+    with _as_bad_sample(encoded):
+        image = Image.open(io.BytesIO(encoded))
+        if Image.MAX_IMAGE_PIXELS and image.width * image.height > Image.MAX_IMAGE_PIXELS:
+            raise Image.DecompressionBombError(f"{image.width} x {image.height} pixels")
+    return image
+
+
+def load_image(image: Any) -> Image:
+    """Decode what `open_image` has returned: the second half of `decode_image`."""
+    from PIL import Image, ImageOps
+
+    with _as_bad_sample():
+        image.load()
+    with suppress(Exception):  # broken EXIF, whatever it raises, leaves the pixels good
+        ImageOps.exif_transpose(image, in_place=True)
     if image.mode.startswith("I") or image.mode == "F":  # `convert` would clip these
         values = np.asarray(image, dtype=np.float32)
         white = 65535.0 if image.mode != "F" else 1.0

@@ -25,6 +25,7 @@ from dd_lightning.tasks.data.records import (
 )
 from dd_lightning.tasks.data.texts import IGNORED
 
+from .crops import transformed
 from .feeds import EncodeConversation, Feed, check_answer, encode_conversation
 from .stream import Item, RecordStream
 
@@ -135,7 +136,7 @@ class ImageFeed(Feed):
 
     def _pixels(self, stored: bytes) -> Tensor | bytes:
         """Decode and transform an image. For validation, keep its bytes if they are smaller."""
-        pixels = self._transform(images.decode_image(stored))
+        pixels = transformed(stored, self._transform)
         stays_in_memory = self._epochs is not None  # a validation set
         return stored if stays_in_memory and len(stored) < pixels.nbytes else pixels
 
@@ -175,7 +176,7 @@ class ImageCollate:
         """Return `pixel_values` with either class `labels`, captions or padded conversations."""
         batch: dict[str, Any] = {"class_names": self.class_names} if self.class_names else {}
         pixels = [
-            self.transform(images.decode_image(image)) if isinstance(image, bytes) else image
+            transformed(image, self.transform) if isinstance(image, bytes) else image
             for sample in samples
             for image in sample.pixels
         ]
