@@ -202,6 +202,17 @@ class Group:
         dist.all_gather(rows, own, group=self._control)
         return [row.tolist() for row in rows]
 
+    @property
+    def has_own_path(self) -> bool:
+        """Whether small messages go between the CPUs, beside the script's process group."""
+        return self._control is not None and dist.is_initialized()
+
+    def broadcast_object(self, value: Any, source: int) -> Any:
+        """Return the value that rank `source` has given; each calls it at the same point."""
+        values = [value]
+        dist.broadcast_object_list(values, source, self._control, torch.device("cpu"))
+        return values[0]
+
     def collect(self, data: bytes) -> list[bytearray]:
         """Of every rank, on rank 0 (empty on the others); each calls it at the same point."""
         lengths = _integers([0] * self.size)

@@ -287,6 +287,12 @@ class LearnerHooks(Strategy):
         if self._beginning is not None and self._first is None:
             self._beginning.note_optimizers(trainer)
 
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        """Lightning's would wait for the GPU, as after each batch under `train_time_interval`."""
+        if self.group is None or not self.group.has_own_path:
+            return super().broadcast(obj, src)
+        return self.group.broadcast_object(obj, src)
+
     def barrier(self, name: str | None = None) -> None:
         """Lightning's barriers tell how far its setup has come."""
         super().barrier(name)

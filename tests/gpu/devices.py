@@ -127,6 +127,11 @@ def events_are_prompt():
         ctypes.CDLL("libcuda.so.1").emulated_slow_queries(0)
 
 
+def waits():
+    """How often this thread has waited for an emulated device."""
+    return ctypes.CDLL("libcuda.so.1").emulated_waits()
+
+
 @contextlib.contextmanager
 def no_waits():
     """Raises if this thread waits for the device in the block. Of a real one, torch's debug mode
@@ -138,7 +143,6 @@ def no_waits():
         finally:
             torch.cuda.set_sync_debug_mode("default")
         return
-    waits = ctypes.CDLL("libcuda.so.1").emulated_waits
     before = waits()
     yield
     assert waits() == before, "this thread has waited for the device"

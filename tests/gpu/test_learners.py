@@ -1,6 +1,7 @@
 """Learners on GPUs, of one process or several: the results of the CPU, on their own device."""
 
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import lightning.pytorch as pl
@@ -12,8 +13,9 @@ from torch.utils.data import DataLoader
 from dd_lightning.learner.hooks import LearnerHooks
 from dd_lightning.learner.inner_state import InnerState, raw_bytes
 from dd_lightning.protocol.cuts import Cuts
-from tests.gpu.devices import IS_REAL, contexts, no_waits, on_gpu
+from tests.gpu.devices import IS_REAL, contexts, no_waits, on_gpu, waits
 from tests.gpu.learners import Net, fit, syncer
+from tests.trainers import QUIET, loader
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 slow = pytest.mark.slow
@@ -118,6 +120,28 @@ def test_no_boundary_but_the_last_waits_for_the_device(apply):
         fit(Masked(), data=masked(12))
         assert len(running.events("merge")) >= 4
         assert tokens_of(running) == {8 * 12}
+
+
+def waits_of_six_steps(is_learner):
+    """Only the learner saves by time, as those of the built-in tasks do."""
+    counts = []
+    count = pl.callbacks.LambdaCallback(on_train_batch_start=lambda *_: counts.append(waits()))
+    options = {"devices": 2, "max_steps": 12, "callbacks": [count]}
+    if is_learner:
+        saver = pl.callbacks.ModelCheckpoint(train_time_interval=timedelta(hours=1))
+        options |= {"callbacks": [count, saver], "enable_checkpointing": True}
+        with syncer():
+            fit(Net(), inner="ddp", **options)
+    else:
+        trainer = pl.Trainer(**QUIET | {"accelerator": "gpu", "strategy": "ddp"} | options)
+        trainer.fit(Net(), loader(rows=256))
+    return counts[10] - counts[4]
+
+
+@pytest.mark.skipif(IS_REAL, reason="only the emulator counts waits")
+def test_a_group_waits_for_its_devices_no_more_often_than_plain_ddp(gpus):
+    plain, own = (gpus.run_ranks(2, waits_of_six_steps, kind) for kind in (False, True))
+    assert max(own) == 0 < min(plain)  # Lightning alone waits before every batch
 
 
 @on_gpu

@@ -117,6 +117,9 @@ class _EpochLoop(_Loop):
     def done(self) -> bool:
         return self._ours.must_go_back or bool(self._plain.done)
 
+    def _broadcast_sigterm_tensor(self) -> None:
+        """Do nothing, since `Group.agree` shares a SIGTERM without waiting for the GPU."""
+
     def reset(self) -> None:
         first = self._ours.first_batch
         with contextlib.nullcontext() if first is None else first.after_reset(self):
