@@ -1,6 +1,7 @@
 """Show the progress, learners and problems of a run, from any machine.
 
 The exit code is 1 if no syncer answers, as after the run's end, and 3 if the run has problems.
+A simulated run has no syncer to ask, so its folder gives 2.
 
 Examples:
   dd-lightning status runs/a --watch
