@@ -287,7 +287,7 @@ class ModelValues:
         own = [entry.tensor for entry in self.entries.by_name.values() if entry.is_parameter]
         trained = sum(one.requires_grad for one in own)
         self._masters = MasterCopies(optimizers, own)
-        self._undo = UndoCheck(optimizers if self._fragments else (), self._held, trained)
+        self._undo = UndoCheck(optimizers if self._fragments else (), self._parameter, trained)
 
     def take_buffers_as_they_are(self) -> None:
         """Before the first step: a buffer has changed once it differs from what it is now."""
@@ -480,6 +480,11 @@ class ModelValues:
         if whole in self._tensors:
             self._tensors[whole], self._stand_ins[whole] = tensor, tensor.detach()
         return tensor
+
+    def _parameter(self, name: str) -> Tensor:
+        """As `_held`, but quick as long as the parameter is the same object."""
+        known = self._tensors[name]
+        return known if self.entries.find(name) is known else self._held(name)
 
     def _trains(self, name: str) -> bool:
         if name not in self._frozen:

@@ -5,10 +5,12 @@ The run has its first weights by then, so the outer optimizer takes the jump for
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from dd_lightning.errors import some_names
@@ -17,7 +19,7 @@ from dd_lightning.learner.state.entries import Entries, is_plain
 from dd_lightning.learner.state.sample import (
     copied_sample,
 )
-from dd_lightning.learner.transfers import Late
+from dd_lightning.learner.transfers import LateRow
 from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import TensorInfo
 
@@ -59,7 +61,7 @@ class FirstPass(Check):
         rescaled = {id(weight) for table in tables for weight in table.parameters()}
         names = (name for name in names if id(self._entries.find(name)) not in rescaled)
         self._before = dict(self._samples(names))
-        self._has_jumped: dict[str, Late] = {}
+        self._has_jumped: dict[tuple[str, ...], LateRow] = {}
 
     def before_step(self, closure: Closure | None) -> Closure | None:
         """Compare the samples at the first step, after its closure if that makes the gradients."""
@@ -81,10 +83,15 @@ class FirstPass(Check):
     def _compare(self) -> None:
         before = self._before
         self._before = {}
+        alike: dict[object, dict[str, Tensor]] = {}  # samples that are compared as one matrix
         for name, now in self._samples(before):
-            then = before[name]
-            if (now.shape, now.device) == (then.shape, then.device):
-                self._has_jumped[name] = Late((now - then).norm() > LEAST_JUMP * then.norm())
+            kind = (now.shape, now.device)
+            if kind == (before[name].shape, before[name].device):
+                alike.setdefault(kind, {})[name] = now
+        for samples in alike.values():
+            then = torch.stack([before[name] for name in samples])
+            jumps = (torch.stack(list(samples.values())) - then).norm(dim=1)
+            self._has_jumped[tuple(samples)] = LateRow(jumps > LEAST_JUMP * then.norm(dim=1))
 
     def after_merges(self) -> None:
         """Warn of overwritten parameters, once the device has finished all comparisons."""
@@ -93,7 +100,8 @@ class FirstPass(Check):
             return
         answers = self._has_jumped
         self._has_jumped = {}
-        if names := [name for name, answer in answers.items() if answer.value]:
+        jumped = (itertools.compress(names, answer.value) for names, answer in answers.items())
+        if names := list(itertools.chain(*jumped)):
             self._warn(OVERWRITTEN.format(names=some_names(names, 4)))
 
     def _samples(self, names: Iterable[str]) -> Iterator[tuple[str, Tensor]]:

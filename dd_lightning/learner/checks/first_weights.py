@@ -45,6 +45,9 @@ def replacement_remark(own: dict[str, Tensor], loaded: dict[str, Tensor]) -> Rem
     for name, before in own.items():
         if (after := loaded.get(name)) is None or after.shape != before.shape:
             continue
+        if before.equal(after):  # the usual case, in fewer operations
+            has_equal = has_equal or _is_telling(before)
+            continue
         small, large = sorted([float(before.norm()), float(after.norm())])
         distance = (after - before).norm()
         if distance > ROUNDING * large:
@@ -52,10 +55,14 @@ def replacement_remark(own: dict[str, Tensor], loaded: dict[str, Tensor]) -> Rem
             if len(before) >= SAMPLE and large > OTHER_SCALE * small:
                 rescaled.append(name)
         elif distance <= ROUNDING * (before - before.mean()).norm():
-            # Values near a constant, such as a norm's ones, are alike under any seed.
-            has_equal |= len(before.unique()) >= SAMPLE // 4
+            has_equal = has_equal or _is_telling(before)
     names = replaced if has_equal else rescaled
     if names:
         text = PARTLY.format(names=some_names(names))
         return Remark(generation=0, text=text[:MOST_REMARK_CHARACTERS])
     return Remark(generation=0, text=WHOLLY, is_note=True) if replaced else None
+
+
+def _is_telling(sample: Tensor) -> bool:
+    """Values near a constant, such as a norm's ones, are alike under any seed."""
+    return len(sample.unique()) >= SAMPLE // 4

@@ -18,24 +18,25 @@ T = TypeVar("T")
 def sample_of(tensor: Tensor, count: int = SAMPLE) -> Tensor:
     """Return a view of about `count` elements, spread over this rank's part of a dense tensor."""
     local = as_real(local_part(tensor))
-    # `reshape` would copy a strided tensor. So its dimensions are put in the order of memory, and
-    # it is narrowed until it is contiguous.
-    local = local.permute(sorted(range(local.dim()), key=local.stride, reverse=True))
-    while local.numel() and not local.is_contiguous():
-        local = local[0]
+    if not local.is_contiguous():
+        # `reshape` would copy it. So its dimensions are put in the order of memory, and it is
+        # narrowed until it is contiguous.
+        local = local.permute(sorted(range(local.dim()), key=local.stride, reverse=True))
+        while local.numel() and not local.is_contiguous():
+            local = local[0]
     flat = local.reshape(-1)
-    stride = len(flat) // count | 1  # an odd one does not stay in one column of a matrix
+    stride = flat.numel() // count | 1  # an odd one does not stay in one column of a matrix
     return flat[::stride]
 
 
 def copied_sample(tensor: Tensor, count: int = SAMPLE) -> Tensor:
     """Return a float32 copy of the sample on the tensor's device, without waiting for it."""
-    return sample_of(tensor.detach(), count).to(torch.float32, copy=True)
+    return sample_of(tensor, count).to(torch.float32, copy=True)
 
 
 def rounded_sample(tensor: Tensor) -> Tensor:
     """Return a host copy of the sample, which stays equal if the model is cast to bfloat16."""
-    return sample_of(tensor.detach()).to("cpu", torch.bfloat16, copy=True).nan_to_num()
+    return sample_of(tensor).to("cpu", torch.bfloat16, copy=True).nan_to_num()
 
 
 def spread(items: Sequence[T], count: int) -> Sequence[T]:

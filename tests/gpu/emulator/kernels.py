@@ -144,6 +144,11 @@ class Kernels(TorchDispatchMode):
             for to, source in zip(*args[:2], strict=True):
                 copy(to, source, *args[2:])
             return None
+        if op is aten.cat.out and kwargs["out"].shape == (sum(map(torch.numel, args[0])),):
+            parts = kwargs["out"].split([source.numel() for source in args[0]])
+            for to, source in zip(parts, args[0], strict=True):
+                copy(to, source)
+            return kwargs["out"]
         if op is aten.histc.default and not args[0].is_floating_point():  # only CUDA's takes it
             counts = op(on_host(args[0]).double(), *args[1:], **kwargs)
             return counts.to(args[0].dtype).to(device)
