@@ -58,7 +58,7 @@ def column(name: str, nodes: int) -> dict[str, str]:
 def requirements(name: str, parameters: float, step_s: float) -> dict[str, str]:
     """Return a column of the README's table: what four learners and their syncer need."""
     command = f"estimate --json --parameters={parameters} --step-s={step_s} learners=4"
-    command += f" --steps={STEPS}"
+    command += f" --steps={STEPS} algorithm.halves_interval=false"  # spare room is no need
     estimate = json.loads(printed(command))
     plain = json.loads(printed(f"{command} algorithm.merge=average"))
     endless = json.loads(printed(f"{command} --steps=-1"))  # without the first weights' bytes

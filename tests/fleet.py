@@ -414,7 +414,7 @@ class Fleet:
     def merge(self, action: act.Merge) -> None:
         self.merge_log.append((self.now, action))
         self.move(action, list(action.contributions))
-        self.core.merged(action, act.MergeResult("d", None, 0.0), self.now)
+        self.core.merged(action, act.MergeResult("d", None, self.merge_s), self.now)
 
     def outer_step(self, action: act.Merge, average: torch.Tensor) -> None:
         p = action.fragment

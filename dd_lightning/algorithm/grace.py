@@ -159,7 +159,7 @@ def in_flight_bound(
     step: float | None,
     grace: float,
     transfer: float,
-    sync_every: int,
+    sync_every: float,
     fragments: int,
 ) -> int:
     """`max_in_flight: auto`: clamp(⌈(ρ + ξ_step + grace)/max(ξ_step·H/P, ξ_x)⌉, 1, P).

@@ -111,7 +111,7 @@ class Merge:
     can_defer: bool = False  # the guard may wait for a round that another learner is in too
     rule: str = ""  # what `algorithm.merge=auto` stands for in this merge
     downloads: DownloadPlan = field(default_factory=DownloadPlan)
-    stretch: float = 1.0  # rounds are so many times rarer than planned, since all links are thin
+    stretch: float = 1.0  # the time between two rounds, over the planned one
     is_trial: bool = False
     keeps_momentum: bool = False  # a commit does if its work is no longer than a round's may be
 

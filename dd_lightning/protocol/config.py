@@ -55,7 +55,6 @@ MOST_COUNT = 2**63 - 1  # of steps and tokens: what a message can carry
 STAY_UNTIL_STOPPED_S = 7 * 86400.0  # timeouts.stay where a launcher ends the syncer
 RECOVERY_S = 1800.0  # in which a person can copy a file to each site
 QUEUE_S = 86400.0  # timeouts.queue, where nothing else is said
-LATE_SHARE = 0.2  # of H: a merge that comes back after more steps than that comes late
 MERGES_BELOW_WHICH_MOMENTUM_HURTS = 30
 
 Auto = Literal["auto"]
@@ -90,6 +89,10 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     sync_every: Annotated[int, Meta(ge=2, le=MOST_COUNT), OF_LEARNERS] = 24
     """The sync interval, H: the optimizer steps between two merges of the same fragment. `auto`
     takes the same number as it does for the fragments."""
+    halves_interval: bool = False
+    """Under `codec=auto`, whether merges come every H / 2 steps while all links and machines have
+    the room. That lowers the loss, and doubles the traffic. `auto` is true where `sync_every` is
+    `auto` and comes to 24 or more."""
     overlap: Annotated[int, Meta(ge=0, le=MOST_COUNT), OF_LEARNERS] = 2
     """A merge is due this many steps (tau) after a learner has copied the fragment."""
     quorum: AtLeast1 | Literal["all"] = 1
@@ -202,6 +205,11 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     def adapts(self) -> bool:
         """Whether each learner's traffic is fitted to its link."""
         return is_adaptive(self.codec) and self.wait == "never"
+
+    @property
+    def may_halve_interval(self) -> bool:
+        """Whether `halves_interval` acts. Whoever has asked for fewer bits wants less traffic."""
+        return self.halves_interval and self.adapts and self.codec == AUTO
 
     def averages(self, name: str, is_head: bool = False) -> bool:
         """Whether `average_tensors` takes this tensor: `auto` takes output heads, and any other
@@ -517,7 +525,9 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         reason += f", and learners={self.learners or 'unknown'}"
         return (
             f"settings chosen for {reason}: algorithm.fragments={algorithm.fragments}, "
-            f"algorithm.sync_every={algorithm.sync_every}, algorithm.outer={algorithm.outer}"
+            f"algorithm.sync_every={algorithm.sync_every}"
+            + (" (half of it while the links have room)" if algorithm.may_halve_interval else "")
+            + f", algorithm.outer={algorithm.outer}"
         )
 
     @property

@@ -20,8 +20,8 @@ import torch
 from msgspec import structs
 from torch import Tensor
 
-from dd_lightning.protocol.bandwidth.link_plan import PROMPT_SHARE, full_allowance
-from dd_lightning.protocol.config import AUTO, LATE_SHARE, AlgorithmConfig
+from dd_lightning.protocol.bandwidth.link_plan import LATE_SHARE, PROMPT_SHARE, full_allowance
+from dd_lightning.protocol.config import AUTO, AlgorithmConfig
 from dd_lightning.protocol.lineage import OUTDATED
 from dd_lightning.protocol.messages import (
     HELD,

@@ -228,6 +228,10 @@ class RoundBook:
         if lag > (self.sync_every + usual) * self.fragments:
             self.offset += lag
 
+    def hasten(self, stretch: float) -> None:
+        """Let the next round be due after that share of the usual steps, if it is below 1."""
+        self.offset -= int(self.sync_every * max(0.0, 1 - stretch))
+
     def busy(self, fragment: int) -> bool:
         """Whether a round of this fragment is open or being merged."""
         return bool(self.of(fragment))

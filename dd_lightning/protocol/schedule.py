@@ -51,6 +51,7 @@ class Schedule:
             self.opened_s = now
             participation.plan(self.run, now)
             self.rounds.open(now, self._able + self._handing_in)
+            self.run.book.hasten(self.run.links.stretch)
             self._keep_places(now)
             self._set_clocks()
 
@@ -218,7 +219,7 @@ class Schedule:
             median_step(training),
             (run.grace.spent.value or 0.0) + head_start_s(run, training),
             transfers[len(transfers) // 2] if transfers else 0.0,
-            run.config.algorithm.sync_every,
+            min(1.0, run.links.stretch) * run.config.algorithm.sync_every,
             fragments,
         )
 

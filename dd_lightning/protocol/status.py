@@ -14,9 +14,9 @@ from statistics import fmean, median_low
 from typing import Any
 
 from dd_lightning.algorithm.fragments import split_name
-from dd_lightning.algorithm.grace import MovingAverage, quantile
+from dd_lightning.algorithm.grace import quantile
 from dd_lightning.protocol.accounts import element_weighted
-from dd_lightning.protocol.config import LATE_SHARE
+from dd_lightning.protocol.bandwidth.link_plan import LATE_SHARE
 from dd_lightning.protocol.members import LOST, TRAINING, Member, median_rho, median_step
 from dd_lightning.protocol.messages import Applied, ContributionHeader, RoundKey
 from dd_lightning.protocol.pacing import FEW_LEARNERS
@@ -44,7 +44,6 @@ class Advice:
         self.snapshots: dict[str, dict[int, tuple[RoundKey, int]]] = run.by_learner({})
         # by learner: its generation, and the overwritten steps that a warning has named in that
         self._overwritten: dict[str, tuple[int, int]] = run.by_learner({})
-        self.latency = MovingAverage()  # snapshot to apply, in steps
         self.began: tuple[int, int] | None = None  # run clock and merges at the first merge seen
         self._began_s = 0.0
         self.merged_s: deque[float] = deque(maxlen=RATE_MERGES)
@@ -66,8 +65,8 @@ class Advice:
         taken = self.snapshots.get(member.learner, {}).get(message.fragment)
         if message.settled is None or taken is None or taken[0] != message.settled:
             return
-        self.latency.add(message.step - taken[1])
-        late, algorithm = self.latency.value or 0.0, self.run.config.algorithm
+        self.run.links.delay.add(message.step - taken[1])
+        late, algorithm = self.run.links.delay.value or 0.0, self.run.config.algorithm
         every, loses = algorithm.sync_every, algorithm.apply == "overwrite"
         if loses and self.run.merges >= self.window and late > LATE_SHARE * every:
             self.run.warn_once(

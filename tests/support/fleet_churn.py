@@ -494,11 +494,13 @@ class Churn:
         wait for the thinnest link, which counts only as far as the toy has seen steps discarded.
         """
 
-        def discarded(transfer_s):
-            return self.steps * min(1 / 3, max(1, 2 * transfer_s) / self.sync_every)
+        def discarded(transfer_s, every=self.sync_every):
+            return self.steps * min(1 / 3, max(1, 2 * transfer_s) / every)
 
         least = discarded(min(machine.spec.transfer for machine in self.sites.values()))
         most = discarded(self.strict.slowest_s)
+        if self.syncer.config.algorithm.halves_interval:  # twice as many applies
+            most = discarded(self.strict.slowest_s, self.sync_every / 2)
         return self.steps - max(least, min(most, float(self.strict.discarded.max())))
 
     def said(self, words):
@@ -538,10 +540,11 @@ class Churn:
             assert twice < self.sync_every or self.said(SAYS_REPEAT), (name, twice)
 
 
-def drawn_churn(seed, steps=400, blows=3, syncers=None):
+def drawn_churn(seed, steps=400, blows=3, syncers=None, most_link_s=3.0):
     """Return a run in which several things go wrong at each of `blows` moments."""
     r = random.Random(seed)
     links = [r.choice([0.05, 0.05, 0.3, 1.5, 3.0]) for _ in range(r.randint(2, 4))]
+    links = [min(seconds, most_link_s) for seconds in links]
     drawn = r.choice([1, 1, 2, 3])  # in any case, so that the later draws stay as they are
     syncers = syncers or drawn
     churn = Churn(links, syncers, steps, seed, parameters=r.choice([10**7, 10**9]))

@@ -165,7 +165,7 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
         allowed = f"at most algorithm.fragments = {fragments}, since each merges whole fragments"
         raise refuse("syncers", experiment.syncers, allowed)
     if not experiment.baseline and not syncer.undecided:
-        for name in ("fragments", "sync_every", "outer"):
+        for name in ("fragments", "sync_every", "halves_interval", "outer"):
             set_value(values, f"algorithm.{name}", getattr(syncer.algorithm, name))
     settings = Settings(values, experiment, syncer, network, faults, by_size)
     own = _own_timeouts(settings)

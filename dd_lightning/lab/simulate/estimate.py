@@ -38,8 +38,8 @@ from dd_lightning.learner.process.machine import (
     largest_fragment,
     piece_size,
 )
-from dd_lightning.protocol.bandwidth.link_plan import RETURN_USE, cost, too_few_merges
-from dd_lightning.protocol.config import AUTO, LATE_SHARE, AlgorithmConfig, SyncerConfig
+from dd_lightning.protocol.bandwidth.link_plan import LATE_SHARE, RETURN_USE, cost, too_few_merges
+from dd_lightning.protocol.config import AUTO, AlgorithmConfig, SyncerConfig
 from dd_lightning.protocol.defaults.automatic import DEFAULT_GPU_MEMORY_BYTES
 from dd_lightning.protocol.defaults.merge_cost import USUAL_TENSORS, MergeCost
 from dd_lightning.protocol.delivery.download_plan import group_of
@@ -486,6 +486,11 @@ def _about_pace(
         said.append(
             f"waiting for merges makes the run {1 + rounds.stall_s / step_s:.1f} times as long: "
             "raise algorithm.sync_every, or take algorithm=auto, whose learners never wait"
+        )
+    if rounds.is_halved:
+        said.append(
+            f"the links have room, so merges come every {rounds.steady_h:.0f} steps, which lowers "
+            "the loss: algorithm.halves_interval=false saves half of that traffic"
         )
     if rounds.steady_h > 1.25 * algorithm.sync_every:
         said.append(

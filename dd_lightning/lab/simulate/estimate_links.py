@@ -10,7 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from statistics import median
+from statistics import fmean, median
 
 from dd_lightning.algorithm.grace import in_flight_bound
 from dd_lightning.experiment.settings.network import INITIAL_WINDOW_BYTES, Link, WanProfile
@@ -26,19 +26,22 @@ from dd_lightning.lab.network.link import (
 )
 from dd_lightning.protocol.bandwidth.link_plan import (
     FULL,
+    LATE_SHARE,
+    LEAST_STRETCH,
     MOST_LEAD,
     PROMPT_SHARE,
     Allowance,
     allowance_for,
     cost,
     full_allowance,
+    has_room,
     is_limiting,
     merged_share,
     overwritten_steps,
     round_interval_s,
 )
 from dd_lightning.protocol.bandwidth.participation import SLOW
-from dd_lightning.protocol.config import AUTO, LATE_SHARE, SyncerConfig
+from dd_lightning.protocol.config import AUTO, SyncerConfig
 from dd_lightning.protocol.learner_link import PING_EVERY_S
 from dd_lightning.protocol.messages import MOST_SIZES
 from dd_lightning.transport.frames import PIECE_BYTES, PIECES
@@ -171,6 +174,7 @@ class RoundTimes:
     Attributes:
         ways: the transfer times after each link has got its bit width and its share of the rounds.
         interval_s: the time from one round to the next.
+        is_halved: whether there is room for merges twice as often as planned.
         steady_h: steps between two merges of a fragment.
         stall_s: the mean time that a learner waits in each step.
     """
@@ -193,7 +197,12 @@ class RoundTimes:
         self.adapts = algorithm.adapts
         self.full = full_allowance(algorithm.codec)
         self.ways = list(ways)
-        least_s = max(least_s, self._steps * step_s, self._fit_links() if self.adapts else 0.0)
+        fitted_s = self._fit_links() if self.adapts else 0.0
+        self.is_halved = algorithm.may_halve_interval and self._has_room(least_s)
+        if self.is_halved:
+            self._steps *= LEAST_STRETCH
+            fitted_s *= LEAST_STRETCH
+        least_s = max(least_s, self._steps * step_s, fitted_s)
         needed_s, self.in_flight = self._lockstep(room) if self.waits else self._decoupled(room)
         self.interval_s = max(least_s, needed_s)
         self.stall_s = max(0.0, self.interval_s / self._steps - step_s) if self.waits else 0.0
@@ -258,10 +267,20 @@ class RoundTimes:
         lost = min(1.0, latency / self.steady_h)
         return (1 - algorithm.mix_alpha) * lost if algorithm.apply == "mix" else lost
 
+    @property
+    def _planned_s(self) -> float:
+        return self._step_s * self._algorithm.sync_every / max(2, self._algorithm.fragments)
+
+    def _has_room(self, work_s: float) -> bool:
+        if len(self.ways) < 2 or any(way.needs_help for way in self.ways):
+            return False
+        delay_share = fmean(map(self.latency_steps, self.ways)) / self._algorithm.sync_every
+        return has_room(self._planned_s, max(way.busy_s for way in self.ways), work_s, delay_share)
+
     def _fit_links(self) -> float:
         """Choose each link's bit width and share of the rounds, and return the round interval."""
         algorithm = self._algorithm
-        planned_s = self._step_s * algorithm.sync_every / max(2, algorithm.fragments)
+        planned_s = self._planned_s
         interval_s = round_interval_s(planned_s, [way.busy_s for way in self.ways], self._quorum)
         arrivals_s = [way.rtt_s + way.up_s * self.full.traffic for way in self.ways]
         nearest_s = min(arrivals_s)
@@ -307,7 +326,7 @@ class RoundTimes:
                 self._step_s,
                 self._grace_s,
                 median(way.busy_s for way in ways) if ways else 0.0,
-                algorithm.sync_every,
+                self._steps * algorithm.fragments,
                 algorithm.fragments,
             )
         in_flight = min(in_flight, room)

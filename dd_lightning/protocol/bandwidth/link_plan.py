@@ -2,8 +2,9 @@
 
 Each direction of a link gets the most bits that it can carry in every round: 4, 2 or 1. A link that
 cannot even carry 1 bit takes part in a share of the rounds. If all links are thin, rounds become
-rarer instead. These are pure functions of times, so the protocol (`links.py`) and
-`dd-lightning estimate` follow the same rule. Under `auto_int2`, no link gets more than 2 bits.
+rarer instead, and if all have room to spare, they come twice as often. These are pure functions of
+times, so the protocol (`links.py`) and `dd-lightning estimate` follow the same rule. Under
+`auto_int2`, no link gets more than 2 bits.
 """
 
 from __future__ import annotations
@@ -21,6 +22,9 @@ SCALE_BITS = 0.125  # for each element: a row of 256 has a scale of 32 bits
 MOST_USE = 0.95  # the share of a link's time that an allowance may take
 RETURN_USE = 0.85  # a link gets more again only below this share, so that noise changes nothing
 LEAST_S = 0.05  # shorter times tell how busy the machines are, and not how fast the link is
+LEAST_STRETCH = 0.5  # of the planned time between two rounds, where there is room
+MOST_WORK = 0.5  # of that time: what a merge or a learner's codec may take
+LATE_SHARE = 0.2  # of H: a merge that comes back after more steps than that comes late
 PROMPT_SHARE = 1 / 3  # of H: so many steps after an upload are overwritten by its result
 MOST_LEAD = 0.8  # of the time between two merges of a fragment: the longest head start
 LEAST_MERGES = 10  # of each fragment; with fewer, several learners have gained nothing over one
@@ -138,6 +142,25 @@ def round_interval_s(planned_s: float, links_s: Iterable[float], quorum: int = 1
         return planned_s
     # The extra percent keeps rounding from putting the link just above its limit.
     return 1.01 * cost(THIN_BITS) * full_s / RETURN_USE
+
+
+def has_room(
+    planned_s: float, full_s: float, work_s: float, delay_share: float, had_room: bool = False
+) -> bool:
+    """Return whether rounds can come after `LEAST_STRETCH` of the planned time, and nothing suffer.
+
+    Args:
+        full_s: of the slowest link.
+        work_s: what a round takes of the syncer, or of the slowest learner's codec.
+        delay_share: the steps from an upload to its result, which that overwrites, over H.
+        had_room: whether rounds come that often now.
+    """
+    interval_s = LEAST_STRETCH * planned_s
+    return (
+        full_s <= (MOST_USE if had_room else RETURN_USE) * interval_s
+        and work_s <= MOST_WORK * interval_s
+        and delay_share <= LATE_SHARE * LEAST_STRETCH
+    )
 
 
 def too_few_merges(planned: float, stretch: float, shares: Iterable[float]) -> str:

@@ -6,6 +6,7 @@ Links are measured in every run, but only `algorithm.codec=auto` acts on that du
 A link's speed is kept as `full_s`: the seconds for which a mean fragment in 4 bits occupies it. Its
 *allowance* is the bits and the share of the rounds that it gets, and it is *thin* if that is less
 than a good link gets. If all links are thin, rounds come `stretch` times rarer than planned.
+If all have room, `stretch` is one half.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from dd_lightning.protocol.bandwidth.link_plan import (
     FULL,
     FULL_BITS,
     LEAST_S,
+    LEAST_STRETCH,
     RETURN_USE,
     WHOLE_BITS,
     Allowance,
@@ -29,6 +31,7 @@ from dd_lightning.protocol.bandwidth.link_plan import (
     allowance_for,
     cost,
     full_allowance,
+    has_room,
     is_limiting,
     round_interval_s,
     too_few_merges,
@@ -158,7 +161,11 @@ class Links:
 
     def __init__(self, run: LinkedRun) -> None:
         self.run = run
-        self.stretch = 1.0  # rounds are so many times rarer than planned, since all links are thin
+        self.stretch = 1.0  # the time between two rounds, over the planned one
+        self.delay = MovingAverage()  # the steps from a learner's snapshot until it has the merge
+        self.merge_s = MovingAverage()
+        self._roomy_rounds = 0  # in a row
+        self._has_had_room = False
         self._step_s = MovingAverage()  # smoothed, so that uneven steps change no allowance
         self._links: dict[str, Link] = run.by_learner({})
 
@@ -199,8 +206,9 @@ class Links:
 
     @property
     def interval_s(self) -> float:
-        """The seconds between two rounds, within which a link must carry one fragment."""
-        return max(LEAST_S, self.stretch * self.planned_s)
+        """The seconds within which a link must carry one fragment. More frequent rounds do not
+        shorten them, so that they cost no link its bits."""
+        return max(LEAST_S, max(1.0, self.stretch) * self.planned_s)
 
     @property
     def cycle_s(self) -> float:
@@ -306,10 +314,13 @@ class Links:
         if run.step_s:
             self._step_s.add(run.step_s)
         active = run.in_state(TRAINING, PAUSED)
-        stretch_before = self.stretch
+        stretch_before = max(1.0, self.stretch)
+        is_roomy = self._is_roomy(active)
         self.stretch = max(1.0, self.least_interval_s(active) / self.planned_s)
         # Rarer rounds give every link more time. That is no noise, so allowances follow at once.
         has_more_time = RETURN_USE * self.stretch > stretch_before
+        if is_roomy:
+            self.stretch = LEAST_STRETCH
         patience = 1 if has_more_time else max(2 * SAMPLES, len(run.versions))
         for member in run.live:
             link = self.of(member)
@@ -337,6 +348,33 @@ class Links:
                 run.warn_once("few merges", text)
         else:
             run.withdraw("few merges")
+        return True
+
+    def _is_roomy(self, active: Sequence[Member]) -> bool:
+        """Count a round, and return whether there has been room during a whole cycle of them."""
+        run = self.run
+        algorithm = run.config.algorithm
+        if not algorithm.may_halve_interval or self.delay.value is None:
+            return False
+        links = [self.of(member) for member in active]
+        is_even = len(links) > 1 and not any(link.part.bits for link in links)
+        merge_s = (self.merge_s.value or 0.0) / run.config.part[1]
+        fits = is_even and has_room(
+            self.planned_s,
+            max(link.full_s for link in links),
+            max(merge_s, *(link.codec_s for link in links)),
+            self.delay.value / algorithm.sync_every,
+            had_room=self.stretch < 1,
+        )
+        self._roomy_rounds = self._roomy_rounds + 1 if fits else 0
+        if self._roomy_rounds < len(run.versions):
+            return False
+        if not self._has_had_room:
+            self._has_had_room = True
+            run.note(
+                f"the links have room, so merges come every {algorithm.sync_every / 2:g} steps "
+                "while that lasts; algorithm.halves_interval=false saves half of that traffic"
+            )
         return True
 
     def _least_down_s(self, member: Member, now: float) -> float:

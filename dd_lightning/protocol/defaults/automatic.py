@@ -12,7 +12,8 @@ from dd_lightning.algorithm.outer import AUTO_MOMENTUM
 LR = "outer.lr"
 MOMENTUM = "outer.momentum"
 OUTER = (LR, MOMENTUM)
-NAMES = ("fragments", "sync_every", LR, MOMENTUM)  # settings below `algorithm` that may be `auto`
+# The settings below `algorithm` that may be `auto`.
+NAMES = ("fragments", "sync_every", "halves_interval", LR, MOMENTUM)
 SHORT_RUN_STEPS = 720  # 30 merges of each fragment, at H = 24
 FRAGMENTS = 12  # of a short run; their number is always a multiple, so that syncers share them well
 MOST_LOAD = 1.1  # of the largest balanced fragment, beside their mean
@@ -89,6 +90,8 @@ def decide(
     merges = ASSUMED_MERGES if steps is None else steps / sync_every
     momentum = _constant_momentum(algorithm["outer"], names, merges, learners)
     found: dict[str, Any] = {"fragments": fragments, "sync_every": fragments}
+    # Merges that are less than twelve steps apart have raised the loss.
+    found["halves_interval"] = "sync_every" in names and sync_every >= 2 * FRAGMENTS
     if steps_along_average(algorithm):
         # A momentum that the user has set must not raise the gain above that of `auto`.
         lr = 1.0 if MOMENTUM in names else min(1.0, math.sqrt(learners) * (1 - momentum))

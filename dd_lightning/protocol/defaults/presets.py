@@ -21,7 +21,8 @@ _SYNCHRONOUS: dict[str, Any] = {
 }
 _DILOCO = _SYNCHRONOUS | {"fragments": 1, "overlap": 0, "codec": "none"}
 _NO_OUTER_STEP = {"outer": {"lr": 1.0, "momentum": 0.0}}
-_LEFT_OPEN = ("fragments", "sync_every", "weights", "merge", "apply", "codec", "peer_state")
+_SCHEDULE = ("fragments", "sync_every", "halves_interval")
+_LEFT_OPEN = (*_SCHEDULE, "weights", "merge", "apply", "codec", "peer_state")
 
 PRESETS: dict[str, dict[str, Any]] = {
     AUTO: {**dict.fromkeys(_LEFT_OPEN, AUTO), "outer": {"lr": AUTO, "momentum": AUTO}},

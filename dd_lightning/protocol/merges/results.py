@@ -76,6 +76,7 @@ class Results:
             record_merge(run, round_, merge, result, used, now)
             self._count_lone_merges(used)
             self.rounds.choice.merged(merge, result)
+            run.links.merge_s.add(result.seconds)
             if result.outer_step is not None:
                 self.overshoot.merged(*result.outer_step)
             self.deliveries[fragment] = (merge.version[1], round_.closed_s or now, 0)
