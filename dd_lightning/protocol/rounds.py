@@ -214,7 +214,8 @@ class Rounds:
         """For how many of the fastest learner's steps pulls may reach this one at once."""
         fastest_s, lead_s = self._steps_s
         between_s = max(member.steps.value or 0.0, lead_s)
-        return max(1, round(min(between_s / fastest_s, len(self.run.versions))))
+        steps = max(1.0, between_s / fastest_s) / min(1.0, self.run.links.stretch)
+        return round(min(steps, len(self.run.versions)))
 
     def expect_back(self, member: Member, header: ContributionHeader, now: float) -> None:
         """Its connection was cut in that upload. It stays on the round's roster for a while, no

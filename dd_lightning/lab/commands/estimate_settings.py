@@ -31,7 +31,8 @@ from dd_lightning.settings.yaml_files import read_yaml
 SHAPE = ("nodes", "gpus_per_node", "gpus", "gres", "num_gpus")  # of a learner's job
 GROUPS = ("algorithm", "learner", "launcher", "task", "experiment", "arm", "method", "condition")
 _OF_ALGORITHM = (
-    "fragments fragmentation sync_every overlap quorum grace_rule grace_cap merge apply mix_alpha "
+    "fragments fragmentation sync_every halves_interval overlap quorum grace_rule grace_cap "
+    "merge apply mix_alpha "
     "wait codec max_in_flight max_learners clock local_tensors average_tensors"
 )
 USED = (  # each with all that is below it

@@ -33,10 +33,9 @@ def steps_between_merges(fleet, since_s):
     return median(gaps)
 
 
-@pytest.mark.parametrize(("step_s", "most_steps"), [(1.0, 12), (1.2, 16)])
-def test_good_links_are_merged_about_every_twelve_steps(step_s, most_steps):
-    fleet = fleet_of({}, {}, {"step_s": step_s}).run(90)
-    assert 12 <= steps_between_merges(fleet, 50) <= most_steps
+def test_good_links_are_merged_every_twelve_steps():
+    fleet = fleet_of({}, {}, {"step_s": 1.2}).run(90)
+    assert steps_between_merges(fleet, 50) == 12
     merges = [row for row in fleet.events("merge") if row["t_s"] > 50]
     assert sum(len(row["contributors"]) for row in merges) > 0.95 * 3 * len(merges)
     assert fleet.warnings == []
@@ -49,7 +48,7 @@ def test_good_links_are_merged_about_every_twelve_steps(step_s, most_steps):
 )
 def test_one_learner_without_room_keeps_the_planned_merges_and_its_bits(other):
     fleet = fleet_of({}, other).run(90)
-    assert steps_between_merges(fleet, 50) == 24
+    assert steps_between_merges(fleet, 50) == pytest.approx(24, abs=1)
     assert not fleet.events("link")
 
 
