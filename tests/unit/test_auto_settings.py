@@ -96,7 +96,7 @@ def test_paper_keeps_its_values():
 def test_auto_keeps_what_is_given_and_decides_the_rest_later():
     given = AUTO | {"sync_every": 5, "outer": {"lr": 0.5}}
     before = SyncerConfig.load({"algorithm": given})
-    assert before.undecided == ("fragments", "outer.momentum")
+    assert before.undecided == ("fragments", "halves_interval", "outer.momentum")
     config = SyncerConfig.load(before.to_dict()).for_steps(2000)  # 400 merges of each fragment
     assert config.algorithm.sync_every == 5 and config.algorithm.fragments == 24
     assert config.algorithm.outer == {"lr": 0.5, "momentum": "auto"} and not config.undecided

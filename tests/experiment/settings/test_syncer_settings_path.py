@@ -42,6 +42,7 @@ FIELDS = {
     "gpu_memory_gb": 40.0,
 }
 REMEDIES = {
+    "algorithm.halves_interval": True,
     "algorithm.outer.lr": 0.123,
     "algorithm.outer.momentum": 0.45,
     "algorithm.quorum": 2,

@@ -96,7 +96,7 @@ def test_a_small_model_is_whitened_on_a_busy_machine():
 
 
 def test_a_stand_in_takes_as_many_strips_as_the_large_model():
-    core = started(threads=9, stands_for=10**9, tensors=SMALL)
+    core = started(threads=16, stands_for=10**9, tensors=SMALL)
     large = MergeCost.of_size(core.config, 10**9).strips(1, 1.0)
     assert large > 1 and set(strips_of(core, [1] * 9)) == {large}
     assert rule_of(next_merge(core)).tile == 64 // large
