@@ -26,7 +26,7 @@ from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.shards import full_shape
 from dd_lightning.learner.state.entries import is_plain
 from dd_lightning.learner.state.watch import Watch
-from dd_lightning.learner.values import ModelValues
+from dd_lightning.learner.values import GroupValues, ModelValues
 from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import Extra
 from dd_lightning.protocol.model.fates import (
@@ -74,6 +74,7 @@ class OtherState:
         self._changed: set[str] = set()
         self._changed_states: set[str] = set()  # of `get_extra_state`
         self._reported: list[list[Extra]] = [[] for _ in range(self._values.num_fragments)]
+        self._awaited: dict[str, Extra] = {}  # the run's averages of tensors that may yet appear
         self._averages: dict[str, Tensor] = {}  # that came after the last step
         self._masks: dict[str, Tensor] = {}  # of pruned weights, as the run stores them
         self._steps = 0
@@ -150,11 +151,28 @@ class OtherState:
             taken = self._constants_of(theirs, mine & self._frozen_bases())
         else:
             taken = self._constants_of(theirs, mine) | self._state_of(theirs, mine)
+        self._awaited = {
+            name: record
+            for name, record in theirs.items()
+            if record.fate == Fate.AVERAGED and record.data is not None
+            if not (has_own and self._fits(record))
+        }
+        taken |= self._due_averages()
         queues = [name for name, record in theirs.items() if record.why == Why.QUEUE]
         self._values.keep_queues(queues)
         self._values.write_named(taken)
         self._digests |= {name: self._digest(name) for name in taken}
         self._watch = Watch(self._entries.find, self._digests)
+
+    def _due_averages(self) -> dict[str, Tensor]:
+        """Return, once, the run's values of tensors that have appeared, as a lazy layer's do.
+
+        A late learner's untrained values would otherwise be averaged into the trained ones.
+        """
+        self._entries.refresh()
+        due = [name for name, record in self._awaited.items() if self._fits(record)]
+        records = map(self._awaited.pop, due)
+        return {own.name: tensor_of(own) for own in records if not self._is_local(own.name)}
 
     def _frozen_bases(self) -> set[str]:
         """Return the names of the base models' parameters in models that have PEFT adapters.
@@ -226,6 +244,8 @@ class OtherState:
         """Check every few steps for tensors that have changed or appeared; see `_look`."""
         self._steps += 1
         if self._steps % LOOK_EVERY == 0 or LOOK_EVERY % self._steps == 0:
+            if self._awaited and not isinstance(self._values, GroupValues):  # outside a section
+                self._values.write_named(self._due_averages())
             self._look()
 
     def snapshot(self, fragment: int) -> Snapshot:
@@ -249,6 +269,9 @@ class OtherState:
             and self._fits(record)
             and not self._is_local(record.name)
         }
+        for record in theirs:
+            if self._awaited.pop(record.name, None) and record.name not in averages:
+                self._awaited[record.name] = record
         self._masks |= {
             record.name: tensor_of(record)
             for record in theirs
