@@ -431,8 +431,3 @@ def go_on(state: Mapping[str, Any], trainer: Any) -> None:
     # in the middle of an epoch an undisturbed run draws no new order, as this process just did
     if trainer.fit_loop.restarted_mid_epoch and "rng" in state:
         restore_rng(state["rng"])
-
-
-def can_skip(datamodule: Any) -> bool:
-    """Whether the user's datamodule has `skip_to(batches)`."""
-    return callable(getattr(datamodule, "skip_to", None))

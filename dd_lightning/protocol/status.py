@@ -192,8 +192,7 @@ class Advice:
                 f"{pace.position}), learner {other} at {other_rate:.3g} (step "
                 f"{run.members[other].pace.position}). Unless that is meant, give them the same "
                 "schedule and max_steps, and let it follow the run: hand the scheduler to the "
-                "loop, or compute the rate from `learner.steps`. A loop that is bounded by epochs "
-                "follows no run: there the learners' epochs must take equally long.",
+                "loop, or compute the rate from `learner.steps`.",
             )
 
     def left(self, member: Member) -> None:

@@ -27,7 +27,7 @@ from dd_lightning.learner.checks.base import warn
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.clock.given_options import compare_options
 from dd_lightning.learner.clock.rates import StepRates
-from dd_lightning.learner.clock.schedulers import Schedule, WatchedSchedule
+from dd_lightning.learner.clock.schedulers import WatchedSchedule
 from dd_lightning.learner.clock.schedules import Schedules
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.group_session import Session
@@ -186,7 +186,7 @@ class Pacing:
     def _warn_of_earlier_steps(self, schedules: Schedules) -> None:
         """Warn of schedulers that have been stepped, although the learner counts from 0."""
         for schedule in schedules.all:
-            if schedule.is_stepped_by_script and schedule.at > 1:
+            if schedule.at > 1:
                 self._warn(UNNAMED_START.format(name=schedule.name, at=schedule.at))
 
     def _warm_up_if_empty(self, optimizers: Sequence[Optimizer]) -> None:
@@ -225,8 +225,8 @@ class Pacing:
         for text in warnings:
             self._warn(text)
 
-    def _as_schedules(self, known: Sequence[Schedule] = ()) -> list[Schedule]:
-        """Wrap each scheduler in a `Schedule`, and reuse the wrappers that exist."""
+    def _as_schedules(self, known: Sequence[WatchedSchedule] = ()) -> list[WatchedSchedule]:
+        """Wrap each scheduler and reuse the wrappers that exist."""
         ranks = 1 if self.group is None else self.group.size
         made = {id(schedule.given): schedule for schedule in known}
         return [

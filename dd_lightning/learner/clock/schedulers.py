@@ -15,7 +15,7 @@ from torch.optim import lr_scheduler
 
 CANNOT_FOLLOW = (
     "its {name} does not follow the run's progress, since {why}. Use a schedule by steps, or "
-    "compute the rate from `learner.steps` (`trainer.strategy.schedule_step` in Lightning)."
+    "compute the rate from `learner.steps`."
 )
 NOT_BY_STEP = (
     "its scheduler {name} is not stepped with each optimizer step, so it follows the run only once "
@@ -37,19 +37,12 @@ def has_negative_length(scheduler: Any) -> bool:
 
 
 class Schedule:
-    """Wraps a learning-rate scheduler of any library. Subclasses model how a loop steps it.
+    """Wraps a learning-rate scheduler of any library.
 
     Attributes:
         at: the number of steps that the scheduler has made.
         most: the number of steps beyond which it raises an error.
-        obstacle: why the scheduler cannot follow the run's progress; empty if it can.
-        doubt: a warning that the learning rates may still be wrong; usually empty.
-        has_surprised: whether the loop has omitted a scheduler step or made it early, which slower
-            learners cannot know yet.
-        has_slipped: whether a restart has moved the loop's calls to other steps than they are due.
     """
-
-    is_stepped_by_script = False  # then the script's steps of it may have to be undone
 
     def __init__(self, scheduler: Any) -> None:
         self.given = scheduler
@@ -63,50 +56,12 @@ class Schedule:
         self.at: int = self._counter.last_epoch if self._counter else 0
         is_one_cycle = isinstance(self.scheduler, lr_scheduler.OneCycleLR)
         self.most: float = self.scheduler.total_steps if is_one_cycle else math.inf
-        self.obstacle = self.doubt = ""
-        self.has_surprised = False
-        self.has_slipped = False
-
-    def begin(self, made: int, origin: int) -> None:
-        """Start tracking the scheduler after the learner has made `made` optimizer steps.
-
-        The scheduler's current state is taken to be its state at position `origin` of the run.
-        """
-        raise NotImplementedError
-
-    def resume(self, made: int, position: int, saved: dict[str, Any] | None) -> None:
-        """Continue from a checkpoint written after `made` own steps, at `position` in the schedule.
-
-        `saved` is what `state()` returned then. It is None if the checkpoint lacks that state.
-        """
-        raise NotImplementedError
-
-    def state(self) -> dict[str, Any]:
-        """Return plain values for the learner's checkpoint."""
-        raise NotImplementedError
-
-    def look(self, made: int) -> bool:
-        """Count the scheduler steps that the script has made, and return whether there were any."""
-        return False
-
-    def target(self, position: int) -> int:
-        """Return how many steps the scheduler should have made at this position of the run."""
-        raise NotImplementedError
-
-    def step(self, position: int) -> None:
-        """Step the scheduler once, as the training loop would when it reaches `position`."""
-        raise NotImplementedError
-
-    @property
-    def last(self) -> float:
-        """The highest step count to which the scheduler may be moved."""
-        return self.most
 
     @property
     def is_unused(self) -> bool:
-        """Whether the script steps the scheduler, and its state shows no step so far."""
+        """Whether the scheduler's state shows that it has made no step so far."""
         shows_steps = self._counter is not None or self.is_told_its_count
-        return self.is_stepped_by_script and shows_steps and not self.at
+        return shows_steps and not self.at
 
     @property
     def can_jump(self) -> bool:
@@ -181,14 +136,22 @@ class WatchedSchedule(Schedule):
         ranks: the learner's number of ranks. accelerate steps a scheduler once for each.
         steps_of_a_pass: returns the optimizer steps in one pass over a restarted learner's data, or
             0. That is taken for the period until the loop has shown a whole interval.
-    """
 
-    is_stepped_by_script = True
+    Attributes:
+        obstacle: why the scheduler cannot follow the run's progress; empty if it can.
+        doubt: a warning that the learning rates may still be wrong; usually empty.
+        has_surprised: whether the loop has omitted a scheduler step or made it early, which slower
+            learners cannot know yet.
+        has_slipped: whether a restart has moved the loop's calls to other steps than they are due.
+    """
 
     def __init__(
         self, scheduler: Any, ranks: int = 1, steps_of_a_pass: Callable[[], int] = lambda: 0
     ) -> None:
         super().__init__(scheduler)
+        self.obstacle = self.doubt = ""
+        self.has_surprised = False
+        self.has_slipped = False
         self._steps_of_a_pass = steps_of_a_pass
         self._restarted_at: int | None = None  # the learner's own steps then
         self._assumed_from: list[int] | None = None  # a count and its position
@@ -210,10 +173,12 @@ class WatchedSchedule(Schedule):
             self.obstacle = f"its step() needs {needed[0]}, which only the loop knows"
 
     def begin(self, made: int, origin: int) -> None:
+        """Start after `made` own steps, with a scheduler whose state belongs to `origin`."""
         self._habit = _Habit(self._habit.size, 1, self.at, made, origin - made)
         self._signs = self._read_signs()
 
     def resume(self, made: int, position: int, saved: dict[str, Any] | None) -> None:
+        """Continue from a checkpoint at `position`. `saved` is its `state()`, if it has that."""
         if saved is not None and "habit" in saved:
             self._habit = _Habit(**saved["habit"])
             # it is further back if the script has made it anew, and has not loaded its state
@@ -244,6 +209,7 @@ class WatchedSchedule(Schedule):
         return {"at": self.at, "habit": asdict(self._habit), **said, **restart}
 
     def look(self, made: int) -> bool:
+        """Count the scheduler steps that the script has made, and return whether there were any."""
         habit = self._habit
         if self.obstacle:
             return True
@@ -358,6 +324,7 @@ class WatchedSchedule(Schedule):
         return [number for number in numbers if not math.isnan(number)]
 
     def target(self, position: int) -> int:
+        """Return how many steps the scheduler should have made at this position of the run."""
         habit = self._habit
         if habit.period is None:
             return self.at if habit.was_called else habit.calls
@@ -366,9 +333,10 @@ class WatchedSchedule(Schedule):
 
     @property
     def last(self) -> float:
+        """The highest step count to which the scheduler may be moved."""
         return self.most - self._habit.size  # the script's next call must not fail
 
-    def step(self, position: int) -> None:
+    def step(self) -> None:
         if self.is_told_its_count:
             self.scheduler.step_update(self.at + 1)
         else:

@@ -16,15 +16,14 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from dd_lightning.learner.clock.schedulers import CANNOT_FOLLOW, Attributes, Schedule
+from dd_lightning.learner.clock.schedulers import CANNOT_FOLLOW, Attributes, WatchedSchedule
 from dd_lightning.learner.optimizers import as_number, copy_of, set_option
 
 SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # options of an optimizer's groups
 BY_OWN_COUNT = (
     "the script {does} at its own step {made}. A learner that is slow, late or rolled back may do "
     "that at another point of the run, so the learning rates may differ. Let it depend on "
-    "`learner.steps` (`trainer.strategy.schedule_step` in Lightning), and say so with "
-    "`sets_rates=True`."
+    "`learner.steps`, and say so with `sets_rates=True`."
 )
 SETS_RATE = "sets a learning rate by hand, or by a scheduler that the loop was not given,"
 Place = tuple[Optimizer, int]  # a parameter group; its dict is replaced by `load_state_dict`
@@ -34,7 +33,7 @@ Options = dict[str, Any]
 @dataclass(slots=True)
 class _Snapshot:
     position: int
-    schedules: dict[Schedule, tuple[int, Attributes]] = field(default_factory=dict)
+    schedules: dict[WatchedSchedule, tuple[int, Attributes]] = field(default_factory=dict)
     groups: dict[Place, Options] = field(default_factory=dict)
 
 
@@ -56,7 +55,7 @@ class Schedules:
 
     def __init__(
         self,
-        schedules: Sequence[Schedule],
+        schedules: Sequence[WatchedSchedule],
         optimizers: Sequence[Optimizer],
         warn: Callable[[str], None],
         has_peers: bool = False,
@@ -118,7 +117,7 @@ class Schedules:
 
     def replace(
         self,
-        schedules: Sequence[Schedule],
+        schedules: Sequence[WatchedSchedule],
         optimizers: Sequence[Optimizer],
         made: int,
         position: int,
@@ -207,7 +206,7 @@ class Schedules:
             self.accept_rates()
         self._made = made
         self._position = position
-        if any(schedule.is_stepped_by_script for schedule in self._followed):
+        if self._followed:
             self._newest = self._snapshot()
         self._say_causes()
 
@@ -232,7 +231,7 @@ class Schedules:
         for passed in replayed:
             for schedule in followed:
                 while schedule.at < min(schedule.target(passed), targets[schedule]):
-                    if not self._step(schedule, passed, position):
+                    if not self._step(schedule, position):
                         # The failed step may have left half a change, so the replay begins again.
                         self._position = self._go_back(targets | {schedule: int(schedule.last)})
                         return self._move(position, may_jump=False)
@@ -249,12 +248,12 @@ class Schedules:
         is_due = False
         for schedule in self._followed:
             before = self._newest.schedules[schedule][0]
-            if is_due and schedule.is_stepped_by_script and schedule.at > before:
+            if is_due and schedule.at > before:
                 return True
             is_due |= schedule.at < min(schedule.target(position), schedule.last)
         return False
 
-    def _step(self, schedule: Schedule, passed: int, position: int) -> bool:
+    def _step(self, schedule: WatchedSchedule, position: int) -> bool:
         """Step a scheduler, and return whether that succeeded.
 
         An error beyond the learner's own steps becomes a warning, because the script may have meant
@@ -264,7 +263,7 @@ class Schedules:
             if hasattr(part, "optimizer"):
                 part.optimizer._opt_called = True
         try:
-            schedule.step(passed)
+            schedule.step()
         except (ValueError, LookupError, ArithmeticError, AssertionError) as error:
             if position <= self.start_step + self._made + 1:  # the script would have met it too
                 raise
@@ -274,7 +273,7 @@ class Schedules:
         schedule.at += 1
         return True
 
-    def _go_back(self, targets: dict[Schedule, int]) -> int:
+    def _go_back(self, targets: dict[WatchedSchedule, int]) -> int:
         """Restore a state in which no scheduler is beyond its target, and return its position."""
         newest = self._newest
         # The steps that a snapshot lacks would come after other schedulers' later steps.
@@ -326,7 +325,7 @@ class Schedules:
         )
 
     @property
-    def _followed(self) -> list[Schedule]:
+    def _followed(self) -> list[WatchedSchedule]:
         return [schedule for schedule in self.all if not schedule.obstacle]
 
     def _groups(self) -> Iterator[tuple[Place, Options]]:
@@ -344,7 +343,7 @@ class Schedules:
         if self._has_peers and is_for_peers:
             self._say(self._causes[does])
 
-    def _cannot_follow(self, schedule: Schedule, why: str) -> None:
+    def _cannot_follow(self, schedule: WatchedSchedule, why: str) -> None:
         self._causes.setdefault(schedule.name, CANNOT_FOLLOW.format(name=schedule.name, why=why))
 
     def _say_causes(self) -> None:
@@ -365,7 +364,7 @@ class Schedules:
             self._warn(text)
 
 
-def _count_lagging(targets: dict[Schedule, int], position: int) -> int:
+def _count_lagging(targets: dict[WatchedSchedule, int], position: int) -> int:
     """Count the schedulers that still have to make steps that are due by this position."""
     return sum(
         schedule.at < min(schedule.target(position), target) for schedule, target in targets.items()
@@ -382,13 +381,13 @@ def _set_options(place: Place, options: Options) -> None:
         set_option(optimizer.param_groups[index], name, value)
 
 
-def _is_overruled(stepped: Sequence[Schedule], index: int, group: Options) -> bool:
+def _is_overruled(stepped: Sequence[WatchedSchedule], index: int, group: Options) -> bool:
     """Return whether schedulers have just set the group's rate, and it is none of theirs."""
     drivers = [each for each in stepped if not each.obstacle and each.drives(index, group)]
     return bool(drivers) and not any(schedule.has_set(index, group) for schedule in stepped)
 
 
-def _drives(schedules: Sequence[Schedule], place: Place) -> bool:
+def _drives(schedules: Sequence[WatchedSchedule], place: Place) -> bool:
     """Return whether one of the schedulers sets the options of this parameter group."""
     optimizer, index = place
     groups = optimizer.param_groups[index : index + 1]  # the script may have removed it
