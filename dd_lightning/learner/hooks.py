@@ -56,6 +56,7 @@ from dd_lightning.learner.loops.trainer_clock import steps_of_epochs
 from dd_lightning.learner.loops.trainer_idle import has_hook, is_ours
 from dd_lightning.learner.loops.trainer_loops import FirstCallback, Origin, TrainerLoops
 from dd_lightning.learner.loops.trainer_return import Beginning
+from dd_lightning.learner.optimizers import mark_plateaus
 from dd_lightning.learner.options import Identity, Options
 from dd_lightning.learner.process import interrupts
 from dd_lightning.learner.process.stopping import LEFT_CODE, TrainerStop, relay_to_spawned_ranks
@@ -565,6 +566,7 @@ class LearnerHooks(Strategy):
 
     def _start(self) -> None:
         self._loops.read_optimizers()
+        mark_plateaus(config.scheduler for config in self._trainer.lr_scheduler_configs)
         self._joined.announcement.epoch = self._trainer.current_epoch
         with self._shared_data.not_reading():
             self._joined.start()

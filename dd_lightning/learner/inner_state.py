@@ -26,6 +26,7 @@ from torch.optim import Optimizer
 from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.learner.attachment import Attachment
 from dd_lightning.learner.group import Group, Op, Order
+from dd_lightning.learner.optimizers import BY_METRIC, set_option
 from dd_lightning.learner.shards import (
     full_shape,
     gather,
@@ -63,6 +64,7 @@ from dd_lightning.protocol.messages import (
 log = logging.getLogger(__name__)
 
 _SHAPING = ("amsgrad", "centered", "nesterov")  # options that decide which entries there are
+RATE = "dd_rate"  # the key of a group's rate, relative to the optimizer's default
 _DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in SIZES}
 _NAMES = {dtype: name for name, dtype in _DTYPES.items()}
 AHEAD_BYTES = WINDOW * CHUNK_BYTES  # put together and not sent yet
@@ -75,7 +77,7 @@ class InnerState:
     """Reads and writes the state of a module's optimizers by canonical parameter names.
 
     Of any torch optimizer whose state is tensors and plain numbers per parameter (SGD, Adam, AdamW,
-    Adafactor, ...). Options of the groups (lr, betas) are never taken over.
+    Adafactor, ...). Of the groups' options, only a rate that follows a metric is taken over.
     """
 
     def __init__(self, module: nn.Module, optimizers: Sequence[Optimizer]) -> None:
@@ -133,8 +135,12 @@ class InnerState:
         if self._is_outdated:
             raise TransferError("the donor has replaced its optimizer by one of another kind")
         found: dict[Entry, Tensor] = {}
-        for (index, name), (parameter, _) in self._parameters.items():
-            for key, value in self._optimizers[index].state.get(parameter, {}).items():
+        for (index, name), (parameter, group) in self._parameters.items():
+            optimizer = self._optimizers[index]
+            state = optimizer.state.get(parameter, {})
+            if vars(optimizer).get(BY_METRIC) and parameter is group["params"][0]:
+                state = state | {RATE: float(group["lr"]) / _default_rate(optimizer)}
+            for key, value in state.items():
                 if value is None:
                     continue
                 number = isinstance(value, int | float)
@@ -195,12 +201,23 @@ class InnerState:
         staged, self._staged = self._staged, {}
         for entry, tensor in staged.items():
             parameter, group = self._parameters[entry.optimizer, entry.parameter]
-            state = self._optimizers[entry.optimizer].state[parameter]
+            optimizer = self._optimizers[entry.optimizer]
+            if entry.key == RATE:
+                if vars(optimizer).get(BY_METRIC):
+                    set_option(
+                        group, "lr", max(0.0, float(tensor.sum())) * _default_rate(optimizer)
+                    )
+                continue
+            state = optimizer.state[parameter]
             on_device = entry.key != "step" or group.get("capturable") or group.get("fused")
             if entry.number:
                 state[entry.key] = tensor.item()
             else:
                 state[entry.key] = _laid_out_as(parameter, tensor) if on_device else tensor
+
+
+def _default_rate(optimizer: Optimizer) -> float:
+    return float(optimizer.defaults.get("lr") or 1.0)
 
 
 def _layout(tensor: Tensor) -> tuple[Any, ...]:

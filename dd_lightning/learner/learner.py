@@ -53,7 +53,7 @@ from dd_lightning.learner.folders import Places, explain_missing, explain_uncaug
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.group_session import Session
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
-from dd_lightning.learner.optimizers import members_of, share_muon
+from dd_lightning.learner.optimizers import mark_plateaus, members_of, share_muon
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.process import interrupts
 from dd_lightning.learner.process.stopping import (
@@ -644,6 +644,7 @@ class Learner(Pacing):
             self._copies.after_load(self._has_first_weights())
         self.announcement.step = session.steps
         self.announcement.weights = origin_of_weights(self.welcome)
+        mark_plateaus(self.schedulers)
         if self.group is None:
             self._inner = InnerState(module, optimizers)
         else:

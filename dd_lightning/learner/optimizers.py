@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
@@ -24,6 +25,7 @@ BEGIN_AT_ZERO = frozenset(
     {"step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "momentum_buffer", "sum"}
     | {"square_avg", "grad_avg", "acc_delta", "row_var", "col_var", "variance"}
 )
+BY_METRIC = "_dd_rate_by_metric"  # marks an optimizer whose rates a newcomer cannot compute
 _last = threading.local()  # `optimizer`: a weak reference to the last one that stepped
 
 
@@ -39,6 +41,18 @@ def members_of(given: Any) -> list[Any]:
     if any("lr" in group for group in getattr(given, "param_groups", ())):
         return [given]
     return [member for item in given for member in members_of(item)]
+
+
+def mark_plateaus(schedulers: Iterable[Any]) -> None:
+    """Let the rates that only `ReduceLROnPlateau` sets travel with their optimizer's state."""
+    bare = [getattr(scheduler, "scheduler", scheduler) for scheduler in schedulers]  # accelerate's
+    others = [getattr(own, "optimizer", None) for own in bare if not _is_plateau(own)]
+    for scheduler in filter(_is_plateau, bare):
+        vars(scheduler.optimizer)[BY_METRIC] = scheduler.optimizer not in others
+
+
+def _is_plateau(scheduler: Any) -> bool:
+    return isinstance(scheduler, ReduceLROnPlateau)
 
 
 def parameter_ids(optimizer: Optimizer) -> set[int]:

@@ -33,7 +33,7 @@ from dd_lightning.lab.simulate.replay_script import (
 from dd_lightning.lab.simulate.replay_syncer import ReplaySyncer
 from dd_lightning.lab.simulate.time import Actor, VirtualTime
 from dd_lightning.learner.comm import Comm, Delivery
-from dd_lightning.learner.inner_state import InnerState, raw_bytes
+from dd_lightning.learner.inner_state import RATE, InnerState, raw_bytes
 from dd_lightning.protocol.actions import MergeResult
 from dd_lightning.protocol.donations import StateSource
 from dd_lightning.protocol.learner_link import LearnerLink
@@ -477,7 +477,11 @@ class ReplayLife(Callback):
         if step in self.script.donates - self.donated.keys():
             assert self._trainer is not None  # it steps
             entries = InnerState(self._trainer.lightning_module, self._trainer.optimizers).entries()
-            copies = [(entry, raw_bytes(each.cpu().clone())) for entry, each in entries.items()]
+            copies = [
+                (entry, raw_bytes(each.cpu().clone()))
+                for entry, each in entries.items()
+                if self.script.donates_rates or entry.key != RATE
+            ]
             self.donated[step] = StateSource(1, step, copies)
             self.donated[step].allow(ALL_CHUNKS)
 

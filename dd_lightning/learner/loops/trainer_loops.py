@@ -22,10 +22,6 @@ from dd_lightning.learner.loops.trainer_clock import TrainerClock
 from dd_lightning.learner.loops.trainer_place import FirstBatch, begin_epoch, set_epoch
 from dd_lightning.learner.loops.trainer_return import Beginning
 
-BY_METRIC = (
-    "its {name} watches a metric, so each learner lowers its rate by itself, and a late one begins "
-    "at the first rate. Use a schedule by steps or epochs."
-)
 CANNOT_PRUNE = (
     "ModelPruning cannot follow the run to step {step}: its masks come from weights that this "
     "learner does not have. Start all learners together and resume them from their checkpoints, or "
@@ -427,7 +423,9 @@ class TrainerLoops:
         for config in self._trainer.lr_scheduler_configs:
             name = type(config.scheduler).__name__
             is_by_epoch = self._is_automatic and config.interval == "epoch"
-            if trainer_idle.is_kind(config.scheduler, ["ReduceLROnPlateau"]):
-                self._learner._warn(BY_METRIC.format(name=name))
-            elif is_by_epoch and math.isinf(self._trainer.num_training_batches):
+            if (
+                is_by_epoch
+                and not config.reduce_on_plateau
+                and math.isinf(self._trainer.num_training_batches)
+            ):
                 self._learner._warn(BY_OWN_PASSES.format(name=name))

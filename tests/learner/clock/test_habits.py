@@ -184,6 +184,39 @@ def test_every_learner_makes_the_last_validation_and_has_a_best_checkpoint(play,
     assert (last.global_step, last.current_epoch) == (STEPS, EPOCHS)
 
 
+@pytest.mark.parametrize("event", ["late", "restarted"])
+def test_a_newcomer_begins_at_the_rate_that_plateaus_have_left(play, event):
+    def halving(optimizer, _):
+        return torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
+
+    class Flat(habits.scheduled(halving, "epoch", monitor="val_loss")):
+        def validation_step(self, *_):
+            self.log("val_loss", 1.0)
+
+    run, plain = play(Flat, EVENTS[event]), Flat().run()
+    step, _, noted = last_training(run, 1).rates[0]
+    assert noted.rates == pytest.approx(plain.rates[step][2].rates) and noted.rates[0] < habits.RATE
+
+
+@pytest.mark.parametrize("start_epoch", ["auto", "run"])
+def test_a_late_learners_lazy_layer_gets_the_trained_weights(play, start_epoch):
+    class Lazy(habits.Habit):
+        def run(self):
+            self.machine.options["start_epoch"] = start_epoch
+            self.head = torch.nn.LazyLinear(1)
+            self.heads = []
+            return super().run()
+
+        def on_train_batch_end(self, *arguments):
+            if "step" in self.events:
+                self.heads.append(self.head.weight.detach().clone())
+            super().on_train_batch_end(*arguments)
+
+    run = play(Lazy, Events(late_by=40))
+    first, late = (last_training(run, learner).heads for learner in (0, 1))
+    assert (late[0] - first[40]).norm() < (first[0] - first[40]).norm()
+
+
 def test_start_epoch_run_goes_straight_to_the_runs_epoch(play):
     class Straight(HABITS["cosine by epoch"]):
         def run(self):
