@@ -304,7 +304,7 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     `launcher.queue_s`, and a day for a syncer that you start yourself."""
     recovery: Wait | None = None
     """A recovery merge waits this long for the sites with most of the tokens. `null` means at most
-    1800."""
+    1800. If set, it is also the least time for which the clock waits for an absent large site."""
 
     def is_set(self, name: str) -> bool:
         """Whether this timeout has another value than its default."""
