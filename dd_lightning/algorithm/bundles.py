@@ -268,6 +268,12 @@ def joined(tensors: Mapping[str, Any], bundle: Bundle) -> Any:
     return runs[0] if len(runs) == 1 else Joined(runs)
 
 
+def dtypes_of(tensors: Mapping[str, Tensor]) -> list[torch.dtype]:
+    """Return each tensor's dtype, without making the tensors of a mapping that knows them."""
+    known = getattr(getattr(tensors, "data", tensors), "dtypes", None)  # a UserDict has `data`
+    return list(map(attrgetter("dtype"), tensors.values())) if known is None else known
+
+
 def by_name(tensors: Bundled) -> dict[str, Tensor]:
     """Return all tensors at once, decoded. That is faster than to ask for each."""
     found: dict[str, Any] = dict.fromkeys(tensors)

@@ -36,7 +36,7 @@ from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.exchange.workers import Worker, WorkerThread
 from dd_lightning.learner.options import check_codec
 from dd_lightning.learner.process.machine import codec_threads
-from dd_lightning.learner.transfers import Copies, Staging
+from dd_lightning.learner.transfers import Copies, Staging, as_packed
 from dd_lightning.protocol.config import SyncerConfig, Timeouts
 from dd_lightning.protocol.donations import CHUNK_BYTES
 from dd_lightning.protocol.layout import as_cut
@@ -350,7 +350,7 @@ class Comm(ABC):
         began_s = self.now()
         try:
             message, data = with_own_bytes(message, data, own)
-            tensors = self._theta.take(self.codec, message, data)
+            tensors = as_packed(self._theta.take(self.codec, message, data))
         except ValueError as error:
             return error
         return _Decoded(message, tensors, self.staging.add(tensors), self.now() - began_s)

@@ -22,14 +22,15 @@ import operator
 import threading
 import weakref
 from collections import UserDict, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeGuard
 
 import torch
 from torch import Tensor
 
+from dd_lightning.algorithm.bundles import Bundle, Bundled, Flat, Places, bundles_of, joined
 from dd_lightning.algorithm.sums import PIECE, in_threads, large_empty
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.process.machine import (
@@ -240,6 +241,7 @@ class Packing:
     Attributes:
         places: by name, the dtype, shape, strides and first element of each.
         sizes: by name, their elements.
+        dtypes: in their order.
     """
 
     def __init__(self, like: Sequence[Like]) -> None:
@@ -251,8 +253,21 @@ class Packing:
             self.places[name] = (dtype, shape, row_major(shape), first)
             self.sizes[name] = math.prod(shape)
             end = (first + self.sizes[name]) * dtype.itemsize
-        self.dtypes = {dtype for _, _, dtype in like}
+        self.names = list(self.places)
+        self.dtypes = [dtype for _, _, dtype in like]
+        self.kinds = set(self.dtypes)
         self.num_bytes = end
+
+    def describes(self, tensors: Tensors) -> TypeGuard[Packed]:
+        """Return whether these tensors are packed just so."""
+        if not isinstance(tensors, Packed):
+            return False
+        return tensors.packing is self or tensors.packing.places == self.places
+
+    @functools.cached_property
+    def elements(self) -> Places:
+        """Where the tensors lie, if they have one dtype."""
+        return Places({name: shape for name, (_, shape, _, _) in self.places.items()})
 
     @staticmethod
     @functools.lru_cache(KEPT_PACKINGS)
@@ -268,10 +283,11 @@ class Packing:
         return Packing.like(tuple([(name, t.shape, t.dtype) for name, t in tensors.items()]))
 
 
-class Packed(Mapping[str, Tensor]):
+class Packed(Bundled):
     """Tensors that lie in one piece of memory, `flat`, on any device.
 
-    A view of a tensor is made when it is asked for, so the thread that reads it pays for it.
+    A view of a tensor is made when it is asked for, so the thread that reads it pays for it. The
+    codecs ask for whole bundles.
     """
 
     def __init__(self, packing: Packing, flat: Tensor) -> None:
@@ -279,8 +295,25 @@ class Packed(Mapping[str, Tensor]):
         self.flat = flat
         self._typed = {
             dtype: flat[: len(flat) - len(flat) % dtype.itemsize].view(dtype)
-            for dtype in packing.dtypes
+            for dtype in packing.kinds
         }
+        self.dtypes = packing.dtypes
+        self.shapes = packing.elements.shapes
+
+    @functools.cached_property
+    def bundles(self) -> list[Bundle]:  # type: ignore[override]
+        return bundles_of(self)
+
+    def make(self, bundle: Bundle) -> Any:  # type: ignore[override]
+        if len(self._typed) > 1:
+            return joined({name: self[name] for name in bundle.names}, bundle)
+        return Flat(self.vector, self.packing.elements, []).make(bundle)
+
+    @property
+    def vector(self) -> Tensor:
+        """All elements, if they have one dtype."""
+        (typed,) = self._typed.values()
+        return typed
 
     @classmethod
     def empty(cls, packing: Packing, device: torch.device) -> Packed:
@@ -300,8 +333,7 @@ class Packed(Mapping[str, Tensor]):
     def joined(cls, packing: Packing, flats: list[Tensor], device: torch.device) -> Packed:
         """A copy of vectors of one dtype on that device, made in one operation."""
         packed = cls.empty(packing, device)
-        (typed,) = packed._typed.values()
-        torch.cat(flats, out=typed)
+        torch.cat(flats, out=packed.vector)
         return packed
 
     def to(self, device: torch.device) -> Packed:
@@ -313,14 +345,13 @@ class Packed(Mapping[str, Tensor]):
         typed = self._typed[dtype]
         return typed.as_strided(shape, strides, typed.storage_offset() + first)
 
-    def __contains__(self, name: object) -> bool:
-        return name in self.packing.places
 
-    def __iter__(self) -> Iterator[str]:
-        return iter(self.packing.places)
-
-    def __len__(self) -> int:
-        return len(self.packing.places)
+def as_packed(tensors: Tensors) -> Tensors:
+    """Return tensors that lie in one vector as `Packed`, without a copy, and others as they are."""
+    if not isinstance(tensors, Flat):
+        return tensors
+    like = zip(tensors.shapes, tensors.shapes.values(), itertools.repeat(tensors.flat.dtype))
+    return Packed(Packing.like(tuple(like)), tensors.flat.view(torch.uint8))
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,6 @@ for (`transfers.py`).
 from __future__ import annotations
 
 import contextlib
-import itertools
 import logging
 import math
 import re
@@ -40,7 +39,7 @@ from dd_lightning.learner.shards import (
     scatter,
 )
 from dd_lightning.learner.state.entries import Entries, is_plain, stepped_by
-from dd_lightning.learner.state.located import Located, Locator
+from dd_lightning.learner.state.located import Located, Locator, in_place
 from dd_lightning.learner.state.masters import MasterCopies
 from dd_lightning.learner.state.sample import rounded_sample, sample_of, spread
 from dd_lightning.learner.transfers import (
@@ -100,6 +99,8 @@ class ModelValues:
         self.came: set[str] = set()
         self._came: set[str] = set()  # the same, by the names of their parts
         self._fragments: tuple[tuple[str, ...], ...] = ()
+        # By fragment: the names that came last, and those of them that it has, in order.
+        self._arrived: dict[int, tuple[list[str], list[str]]] = {}
         self._original: dict[str, Tensor] = {}  # buffers that have not changed yet
         self._changed: dict[str, Late] = {}  # whether they have, where it was asked
         self._as_written: dict[str, Tensor] = {}  # samples of frozen parameters that have come
@@ -217,7 +218,8 @@ class ModelValues:
             buffers: of the run, which this module lacks or has in another shape.
             always_averaged: whether a buffer of this name is never taken for a queue.
         """
-        self._fragments = tuple(tuple(names) for names in fragments)
+        self._fragments = tuple(tuple(sorted(names)) for names in fragments)
+        self._arrived.clear()
         self._frozen, self._always_averaged = set(frozen), always_averaged
         self._at_first_frozen = {split_name(name)[0] for name in frozen}
         for info in buffers:
@@ -227,14 +229,14 @@ class ModelValues:
         self.buffers |= {info.name for info in buffers}
         placed = self.covered.difference(self.left)
         self._original = {name: one for name, one in self._original.items() if name in placed}
-        self._locate.keep(itertools.chain(*fragments))
+        self._locate.keep(fragments)
         if self._accelerator is not None and fragments:
             self._plan_copies(self._accelerator)
 
     def _plan_copies(self, accelerator: Accelerator) -> None:
         """By what travels from the start; a frozen base model does not count."""
         moving = [[n for n in names if n not in self._frozen] for names in self._fragments]
-        packings = [_packing(self._locate(sorted(names))) for names in moving]
+        packings = [self._locate(names).packing for names in moving]
         largest = max(sum(packing.sizes.values()) for packing in packings)
         model = sum(math.prod(info.shape) for info in self.infos)
         self._piece_size = accelerator.piece_size(largest, model)
@@ -246,7 +248,7 @@ class ModelValues:
         """As many at a time as may be on the device."""
         if self._piece_size is None:
             return [list(names)]
-        return in_pieces(_packing(self._locate(sorted(names))).sizes, self._piece_size)
+        return in_pieces(self._locate(names).packing.sizes, self._piece_size)
 
     @property
     def num_fragments(self) -> int:
@@ -278,7 +280,7 @@ class ModelValues:
     def prepare(self, optimizers: Sequence[Optimizer]) -> None:
         """The user's hooks are done, and the global weights are about to be loaded."""
         self.entries.refresh()
-        self._locate.keep(itertools.chain(*self._fragments))  # the module may have moved
+        self._locate.keep(self._fragments)  # the module may have moved
         self.use_optimizers(optimizers)
         self.take_buffers_as_they_are()
 
@@ -307,9 +309,9 @@ class ModelValues:
             self._settle(name)
         self._has_looked = True
 
-    def dtypes(self, names: Iterable[str]) -> list[torch.dtype]:
+    def dtypes(self, names: Collection[str]) -> list[torch.dtype]:
         """Dtypes in which the module holds these tensors."""
-        return [found.tensor.dtype for found in self._locate(names)]
+        return self._locate.dtypes(list(names))
 
     def read(self, fragment: int) -> Mapping[str, Tensor]:
         """Copies in host memory: parameters that are trained, and the buffers that have changed."""
@@ -337,9 +339,11 @@ class ModelValues:
         if self._piece_size:
             return self._waited_for(names)
         located = self._locate(names)
-        if any(found.is_sharded for found in located):
+        if located.sharded:
             return self._copied(names)
-        return {found.name: _detached(found.tensor) for found in located}
+        if located.flats is None:
+            return {n: own.detach() for n, own in zip(located.names, located.tensors, strict=True)}
+        return dict(zip(located.names, located.tensors, strict=True))
 
     def read_named(self, names: Collection[str]) -> Mapping[str, Tensor]:
         """As `read`, of any of the module's tensors; sparse ones are made dense."""
@@ -376,19 +380,17 @@ class ModelValues:
     @torch.no_grad()
     def _copied(self, names: Sequence[str]) -> Packed:
         """One after the other in memory, by name, so that they can be sent without another copy."""
-        located = self._locate(sorted(names))
-        packing = _packing(located)
-        flats = [found.flat for found in located if found.flat is not None]
-        if len(flats) == len(located) and len(packing.dtypes) == 1:
-            return Packed.joined(packing, flats, self._device)
-        packed = Packed.empty(packing, self._device)
+        located = self._locate(names)
+        if located.flats is not None:
+            return Packed.joined(located.packing, located.flats, self._device)
+        packed = Packed.empty(located.packing, self._device)
         self._copy_out(located, packed)
         return packed
 
-    def _copy_out(self, located: Sequence[Located], packed: Packed) -> None:
-        tensors = (found.tensor for found in located)
-        dense = [own if own.layout == torch.strided else own.to_dense() for own in tensors]
-        copy_into([packed[found.name] for found in located], dense)
+    def _copy_out(self, located: Located, packed: Packed) -> None:
+        plain = _unsharded(located)
+        dense = [own if own.layout == torch.strided else own.to_dense() for own in plain.values()]
+        copy_into([packed[name] for name in plain], dense)
 
     def _to_host(self, packed: Packed) -> Mapping[str, Tensor]:
         return packed if self._accelerator is None else self._accelerator.download(packed)
@@ -396,7 +398,7 @@ class ModelValues:
     def _waited_for(self, names: Sequence[str]) -> Packed:
         if self._accelerator is None:
             return self._copied(names)
-        host = Packed.empty(_packing(self._locate(sorted(names))), CPU)
+        host = Packed.empty(self._locate(names).packing, CPU)
         for piece in self._pieces(names):
             for name, tensor in self._copied(piece).items():
                 host[name].copy_(tensor)
@@ -407,23 +409,25 @@ class ModelValues:
         """Copy into place, so that whatever shares the storage stays shared."""
         for names in self._pieces(self._arriving(fragment, tensors)):
             given = {name: tensors[name] for name in names} if self._piece_size else tensors
-            self._write_merged(names, dict(self._on_device(given)))
+            self._write_merged(names, self._on_device(given))
         if self._accelerator is not None:
             self._accelerator.brought = None
 
-    def _write_merged(self, names: list[str], near: dict[str, Tensor]) -> None:
+    def _write_merged(self, names: list[str], near: Mapping[str, Tensor]) -> None:
+        kept = {}
         for name in filter(self._original.__contains__, names):
             # where no learner has reported a change yet, one that was made here since is kept
             own = self._tensor(name)
             came = near[name].to(own.device, non_blocking=True)
-            near[name] = torch.where(came == self._original[name].to(came.dtype), own, came)
+            kept[name] = torch.where(came == self._original[name].to(came.dtype), own, came)
+        near = {**near, **kept} if kept else near
         self._write(names, near)
         for name in self._frozen.intersection(names):
             self._as_written[self._sampled(name)] = self._sample(name).clone()
 
     def _write(self, names: list[str], near: Mapping[str, Tensor]) -> None:
         with self._lasting(names):
-            self._copy_in(self._locate(names), [near[name] for name in names])
+            self._copy_in(self._locate(names), near)
 
     @contextlib.contextmanager
     def _lasting(self, names: Sequence[str]) -> Iterator[None]:
@@ -433,29 +437,32 @@ class ModelValues:
         with self._masters.moving(map(self._held, _wholes(names))), self._undo.merging(in_layout):
             yield
 
-    def _copy_in(self, located: Sequence[Located], values: Sequence[Tensor]) -> None:
-        targets = []
-        sources = []
-        for found, value in zip(located, values, strict=True):
-            own = found.tensor
-            if found.flat is None and own.is_sparse:
-                own.copy_(value.to(own.device).to_sparse(own.sparse_dim()))
-            else:
-                targets.append(own)
-                sources.append(value)
-        copy_into(targets, sources)
+    def _copy_in(self, located: Located, values: Mapping[str, Tensor]) -> None:
+        """Write those of the tensors that are not in shards."""
+        packing = located.packing
+        if located.flats is not None and packing.describes(values):
+            sizes = list(packing.sizes.values())
+            torch.split_with_sizes_copy(values.vector, sizes, out=located.flats)
+            return
+        dense = _unsharded(located)
+        for name, own in list(dense.items()) if located.flats is None else ():
+            if own.is_sparse:
+                dense.pop(name).copy_(values[name].to(own.device).to_sparse(own.sparse_dim()))
+        copy_into(list(dense.values()), [values[name] for name in dense])
 
     def _arriving(self, fragment: int, tensors: Mapping[str, Tensor]) -> list[str]:
         """Their names in order, without the buffers that this learner keeps for itself."""
-        given = set(tensors)
-        self.came.update(_wholes(given - self._came))
-        self._came |= given
-        names = [name for name in self._fragments[fragment] if name in given]
+        names = list(tensors)
+        if names != self._arrived.get(fragment, ([], []))[0]:
+            self._came.update(names)
+            self.came.update(_wholes(names))
+            self._arrived[fragment] = names, [n for n in self._fragments[fragment] if n in tensors]
+        _, names = self._arrived.get(fragment, ([], []))
         return [name for name in names if name not in self.buffers or self._is_merged(name)]
 
     def _tensor(self, name: str) -> Tensor:
         """In place; not of a sharded parameter, whose rows lie on several ranks."""
-        return self._locate([name])[0].tensor
+        return in_place(name, self._whole(name))
 
     def _whole(self, name: str) -> Tensor:
         """What it is, or has rows of."""
@@ -558,12 +565,11 @@ class ModelValues:
         self.left |= dict.fromkeys(self.buffers.intersection(names), Why.QUEUE)
 
 
-def _packing(located: Sequence[Located]) -> Packing:
-    return Packing.like(tuple([found.like for found in located]))
-
-
-def _detached(tensor: Tensor) -> Tensor:
-    return tensor.detach() if tensor.requires_grad else tensor
+def _unsharded(located: Located) -> dict[str, Tensor]:
+    found = dict(zip(located.names, located.tensors, strict=True))
+    for name in located.sharded:
+        del found[name]
+    return found
 
 
 def _wholes(names: Iterable[str]) -> Iterator[str]:
@@ -659,12 +665,12 @@ class GroupValues(ModelValues):
         self._order(Op.UNITE, [_NOW + name])
         return on_every_rank(tensor)
 
-    def _copy_out(self, located: Sequence[Located], packed: Packed) -> None:
+    def _copy_out(self, located: Located, packed: Packed) -> None:
         """Shards come from their ranks straight to their place."""
-        if sharded := [found.name for found in located if found.is_sharded]:
-            self._order(Op.READ, sharded)
-            self._gather(sharded, packed)
-        super()._copy_out([found for found in located if not found.is_sharded], packed)
+        if located.sharded:
+            self._order(Op.READ, located.sharded)
+            self._gather(located.sharded, packed)
+        super()._copy_out(located, packed)
 
     def _write(self, names: list[str], near: Mapping[str, Tensor]) -> None:
         self._order(Op.WRITE, names)
@@ -701,16 +707,21 @@ class GroupValues(ModelValues):
             self._spread(names, values)
 
     def _spread(self, names: Sequence[str], values: Mapping[str, Tensor]) -> None:
-        located = self._locate(sorted(names))
+        located = self._locate(names)
         with self._group.at_once():
-            for found in located:
-                if found.is_sharded:
-                    rows = split_name(found.name)[1]
-                    scatter(found.tensor, values.get(found.name), self._group, rows)
-        if plain := [found for found in located if not found.is_sharded]:
-            packed = Packed.empty(_packing(plain), self._device)
-            places = list(packed.values())
+            for name in located.sharded:
+                scatter(self._whole(name), values.get(name), self._group, split_name(name)[1])
+        packing = located.packing
+        if located.sharded:
+            places = ((name, packing.places[name]) for name in _unsharded(located))
+            packing = Packing.like(tuple((name, place[1], place[0]) for name, place in places))
+        if not packing.names:
+            return
+        if packing.describes(values):  # as it has come
+            packed = values
+        else:
+            packed = Packed.empty(packing, self._device)
             if self._group.leads:
-                copy_into(places, [values[name] for name in packed])
-            self._group.broadcast(packed.flat)
-            self._copy_in(plain, places)
+                copy_into(list(packed.values()), [values[name] for name in packed])
+        self._group.broadcast(packed.flat)
+        self._copy_in(located, packed)

@@ -20,6 +20,7 @@ import torch
 from msgspec import structs
 from torch import Tensor
 
+from dd_lightning.algorithm.bundles import dtypes_of
 from dd_lightning.protocol.bandwidth.link_plan import LATE_SHARE, PROMPT_SHARE, full_allowance
 from dd_lightning.protocol.config import AUTO, AlgorithmConfig
 from dd_lightning.protocol.lineage import OUTDATED
@@ -683,12 +684,13 @@ class LearnerCore:
             state.base = None
             if mode != "rebase" and state.last_sent is not None:
                 state.last_sent = replace(state.last_sent, reference=None)
-        dtypes = dict(zip(came, values.dtypes(came), strict=True))
-        is_exact = [tensor.dtype for tensor in came.values()] == list(dtypes.values())
+        dtypes = values.dtypes(came)
+        is_exact = dtypes == dtypes_of(came)
         if self.deltas and is_exact and not self._keeps_base:
             state.anchor = came  # in host memory already: no second copy, none from the device
         elif self._keeps_base or self.deltas:
-            as_held = values.kept({name: t.to(dtypes[name]) for name, t in arrived.items()})
+            pairs = zip(came, dtypes, strict=True)
+            as_held = values.kept({name: arrived[name].to(dtype) for name, dtype in pairs})
             state.base = as_held if self._keeps_base else None
             if mode == "overwrite" and state.base is not None and state.last_sent is not None:
                 state.last_sent = replace(state.last_sent, reference=as_held)

@@ -28,6 +28,7 @@ from dd_lightning.algorithm.bundles import (
     Bundled,
     Flat,
     by_name,
+    dtypes_of,
     each_bundle,
     joined,
     runs_of,
@@ -395,7 +396,7 @@ class PayloadCodec:
         names, as_is = sorted(values), self._optional.difference(unfrozen)
         dtypes = dict.fromkeys(names, "float32")
         for tensors in (values, anchor):
-            if torch.float64 in set(map(attrgetter("dtype"), tensors.values())):
+            if torch.float64 in dtypes_of(tensors):
                 wide = [name for name in names if name not in as_is]
                 dtypes |= {name: "float64" for name in wide if tensors[name].dtype == torch.float64}
         dtypes |= {name: dtype_name(values[name].dtype) for name in as_is.intersection(names)}

@@ -230,7 +230,7 @@ class ReceivedVersions:
 
     def take(
         self, codec: PayloadCodec, message: Fragment, data: memoryview | None
-    ) -> dict[str, Tensor]:
+    ) -> Mapping[str, Tensor]:
         """The fragment's values, by name.
 
         Raises:
@@ -245,7 +245,7 @@ class ReceivedVersions:
         held = self._held.get(message.fragment)
         if held is None or held[0] < message.version:  # else it came late, and is not the newest
             self._held[message.fragment] = (message.version, found)
-        return codec.tensors(found).views()
+        return codec.tensors(found)
 
     def _changed(self, codec: PayloadCodec, message: Fragment, data: memoryview | None) -> Encoded:
         version, found = self._held.pop(message.fragment, (None, None))

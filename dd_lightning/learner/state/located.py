@@ -1,4 +1,4 @@
-"""Where a travelling tensor lies in the module, kept from one step to the next.
+"""Where the tensors of a fragment lie in the module, kept from one step to the next.
 
 Finding a tensor by its name and making views of it takes many times as long as copying a small one.
 So that is done once, and each later use only checks that the module still holds the same memory.
@@ -6,8 +6,10 @@ So that is done once, and each later use only checks that the module still holds
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+import itertools
+import operator
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -16,51 +18,117 @@ from torch import Tensor, nn
 from dd_lightning.algorithm.fragments import index_of, shape_of, split_name
 from dd_lightning.learner.shards import full_shape, is_sharded
 from dd_lightning.learner.state.entries import Entries
-from dd_lightning.learner.transfers import Like
+from dd_lightning.learner.transfers import Like, Packing
+
+USES = 4  # of a fragment in one cycle: it is read, rebased and written, and its dtypes are asked
+_NOWHERE = {"": torch.empty(0, dtype=torch.float32, device="cpu")}  # a table that never changes
+_DTYPE = operator.attrgetter("dtype")
+_MARKS = (id, _DTYPE, Tensor.data_ptr, Tensor.stride, operator.attrgetter("shape"))
 
 
-@dataclass(frozen=True, slots=True)
+def in_place(name: str, whole: Tensor) -> Tensor:
+    """Return the rows of `whole` that a name gives. What is in shards is returned as it is."""
+    _, rows = split_name(name)
+    if is_sharded(whole) or (rows is None and not _is_ordinary(whole)):
+        return whole
+    return whole.detach() if rows is None else whole.detach()[index_of(rows)]
+
+
 class Located:
-    """A tensor of the module, or rows of one."""
+    """Tensors of a module, or rows of them, in the order of their names.
 
-    like: Like  # its name, shape and dtype
-    tensor: Tensor  # in place; of one in shards, the whole parameter
-    is_sharded: bool
-    flat: Tensor | None  # its elements in a row, if they lie so on the module's main device
-
-    @property
-    def name(self) -> str:
-        return self.like[0]
-
-    @classmethod
-    def of(cls, name: str, whole: Tensor, device: torch.device) -> Located:
-        """Locate all of `whole`, or those rows of it that the name gives."""
-        _, rows = split_name(name)
-        shape = full_shape(whole) if rows is None else shape_of(rows, full_shape(whole))
-        like = (name, shape, whole.dtype)
-        if is_sharded(whole):
-            return cls(like, whole, True, None)
-        if rows is None and not _is_ordinary(whole):  # a copy into its alias might not reach it
-            return cls(like, whole, False, None)
-        tensor = whole.detach() if rows is None else whole.detach()[index_of(rows)]
-        is_flat = _is_ordinary(whole) and tensor.is_contiguous() and tensor.device == device
-        return cls(like, tensor, False, tensor.view(-1) if is_flat else None)
-
-
-# A `Located`; the table and key of its tensor; that tensor with its address, shape, strides, dtype.
-_Kept = tuple[Located, Any, str, Tensor, int, torch.Size, tuple[int, ...], torch.dtype]
-
-
-class Locator:
-    """Locates tensors by their names, and keeps those for which that can be checked quickly.
-
-    The views that it keeps hold on to their memory, so no other tensor can come to have the same
-    address. Shards, subclasses and sparse tensors are located anew each time.
+    The views hold on to their memory, so no other tensor can come to have the same address. Shards,
+    subclasses and sparse tensors are looked up anew at each `update`.
 
     Args:
         find: returns the real tensor that a name is, or has rows of.
         device: the module's main device.
+
+    Attributes:
+        tensors: each of them `in_place`.
+        sharded: the names of those that are in shards.
+        flats: each as a vector, if all have one dtype and are contiguous on that device.
     """
+
+    def __init__(
+        self,
+        names: list[str],
+        entries: Entries,
+        find: Callable[[str], Tensor],
+        device: torch.device,
+    ) -> None:
+        self.names = names
+        self._entries = entries
+        self._find = find
+        self._device = device
+        unknown: list[Any] = [None] * len(names)
+        self.tensors: list[Tensor] = unknown.copy()
+        self._like: list[Like] = unknown.copy()
+        self._flats: list[Tensor | None] = unknown.copy()
+        self._held: list[Tensor] = unknown.copy()  # so that their ids stay theirs
+        self._tables: list[dict[str, Tensor]] = [_NOWHERE] * len(names)
+        self._keys = [""] * len(names)
+        self._marks: list[list[object]] = []  # what each of `_MARKS` gave at the last lookup
+        self._loose: list[int] = []  # the indices of those that are in no table
+        self._look_up(range(len(names)))
+
+    def update(self, only_dtypes: bool = False) -> None:
+        """Look up those tensors again that the module has replaced, moved, cast or reshaped.
+
+        No Python code runs for any of the others.
+        """
+        held = self._present()
+        stale = set(self._loose)
+        try:
+            if only_dtypes and not stale and list(map(_DTYPE, held)) == self.packing.dtypes:
+                return
+            for mark, known in zip(_MARKS, self._marks, strict=True):
+                differs = map(operator.ne, map(mark, held), known)
+                stale.update(itertools.compress(range(len(held)), differs))
+        except (TypeError, AttributeError, RuntimeError):  # one is gone, or has no plain memory
+            stale.update(range(len(held)))
+        if stale:
+            self._look_up(sorted(stale))
+
+    def _present(self) -> list[Any]:
+        return list(map(dict.get, self._tables, self._keys))
+
+    def _look_up(self, indices: Iterable[int]) -> None:
+        for index in indices:
+            name = self.names[index]
+            whole = self._held[index] = self._find(name)
+            tensor = self.tensors[index] = in_place(name, whole)
+            own_name, rows = split_name(name)
+            shape = full_shape(whole) if rows is None else shape_of(rows, full_shape(whole))
+            self._like[index] = (name, shape, whole.dtype)
+            is_plain = _is_ordinary(whole) and not is_sharded(whole)
+            is_flat = is_plain and tensor.is_contiguous() and tensor.device == self._device
+            self._flats[index] = tensor.view(-1) if is_flat else None
+            self._tables[index] = _NOWHERE
+            self._keys[index] = ""
+            entry = self._entries.by_name.get(own_name)
+            if not is_plain or entry is None or entry.is_pinned:
+                continue
+            if isinstance(entry.table, dict) and entry.table.get(entry.key) is whole:
+                self._tables[index] = entry.table
+                self._keys[index] = entry.key
+        held = self._present()
+        equal: dict[object, object] = {}  # equal marks share their memory, and so stay in the cache
+        self._marks = [
+            [equal.setdefault(value, value) for value in map(mark, held)] for mark in _MARKS
+        ]
+        self._loose = [index for index, table in enumerate(self._tables) if table is _NOWHERE]
+        self.packing = Packing.like(tuple(self._like))
+        flats = [flat for flat in self._flats if flat is not None]
+        are_flat = len(flats) == len(self.names) and len(self.packing.kinds) == 1
+        self.flats = flats if are_flat else None
+        found = zip(self.names, self.tensors, self._flats, strict=True)
+        self.sharded = [name for name, own, flat in found if flat is None and is_sharded(own)]
+
+
+class Locator:
+    """Keeps what was `Located` for the last few uses of each fragment. Older ones are dropped,
+    since they may hold on to memory that the module has given up."""
 
     def __init__(
         self, entries: Entries, find: Callable[[str], Tensor], device: torch.device
@@ -68,48 +136,38 @@ class Locator:
         self._entries = entries
         self._find = find
         self._device = device
-        self._wanted: frozenset[str] = frozenset()
-        self._kept: dict[str, _Kept] = {}
+        self._recent: dict[str, deque[Located]] = {}  # the names of a fragment share one
         self._scans = entries.scans
 
-    def keep(self, names: Iterable[str]) -> None:
-        """Keep these from their next use on. They must be used regularly, since the memory that
-        the module has given up is freed only then."""
-        self._wanted = frozenset(names)
-        self._kept.clear()
+    def keep(self, fragments: Iterable[Sequence[str]]) -> None:
+        """Begin anew, for these fragments."""
+        self._recent = {}
+        for names in fragments:
+            recent: deque[Located] = deque(maxlen=USES)
+            self._recent |= dict.fromkeys(names, recent)
 
-    def __call__(self, names: Iterable[str]) -> list[Located]:
-        """Return where these tensors are now."""
+    def __call__(self, names: Iterable[str]) -> Located:
+        """Return where these tensors are now. It is valid until the script runs again."""
+        return self._located(names, only_dtypes=False)
+
+    def dtypes(self, names: list[str]) -> list[torch.dtype]:
+        """Return the dtypes that these tensors have now."""
+        packing = self._located(names, only_dtypes=True).packing
+        return packing.dtypes if packing.names == names else [packing.places[n][0] for n in names]
+
+    def _located(self, names: Iterable[str], only_dtypes: bool) -> Located:
         if self._scans != self._entries.scans:  # a submodule may be another one
             self._scans = self._entries.scans
-            self._kept.clear()
-        found = []
-        for name in names:
-            if (kept := self._kept.get(name)) is not None:
-                located, table, key, held, address, shape, strides, dtype = kept
-                if (
-                    table.get(key) is held
-                    and held.layout is torch.strided
-                    and held.data_ptr() == address
-                    and held.dtype is dtype
-                    and held.shape == shape
-                    and held.stride() == strides
-                ):
-                    found.append(located)
-                    continue
-                del self._kept[name]
-            found.append(self._locate(name))
-        return found
-
-    def _locate(self, name: str) -> Located:
-        whole = self._find(name)
-        located = Located.of(name, whole, self._device)
-        entry = self._entries.by_name.get(split_name(name)[0]) if name in self._wanted else None
-        if entry is None or entry.is_pinned or not isinstance(entry.table, dict):
-            return located
-        if entry.table.get(entry.key) is whole and _is_ordinary(whole):
-            marks = (whole.data_ptr(), whole.shape, whole.stride(), whole.dtype)
-            self._kept[name] = (located, entry.table, entry.key, whole, *marks)
+            for recent in self._recent.values():
+                recent.clear()
+        ordered = sorted(names)
+        recent = self._recent.get(ordered[0], deque()) if ordered else deque()
+        located = next((known for known in recent if known.names == ordered), None)
+        if located is None:
+            located = Located(ordered, self._entries, self._find, self._device)
+        else:
+            located.update(only_dtypes)
+        recent.append(located)
         return located
 
 

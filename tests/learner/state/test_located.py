@@ -10,6 +10,7 @@ import torch
 from torch import nn
 from torch.nn.utils import prune
 
+from dd_lightning.learner.transfers import CPU, Packed
 from dd_lightning.learner.values import ModelValues
 from dd_lightning.protocol.learner_core import rebased
 
@@ -68,11 +69,12 @@ def test_the_next_read_and_write_follow_a_change(change):
     CHANGES[change](module)
     if change == "layer":  # which a learner looks for every few steps
         values.entries.refresh()
+    assert values.dtypes(held(module)) == [own.dtype for own in held(module).values()]
     torch.testing.assert_close(dict(values.read(0)), held(module), rtol=0, atol=0)
     merged = {name: torch.rand_like(own) for name, own in held(module).items()}
-    values.write(0, merged)
+    values.write(0, Packed.of(dict(sorted(merged.items())), CPU))
     torch.testing.assert_close(held(module), merged, rtol=0, atol=0)
-    assert values.dtypes(merged) == [own.dtype for own in merged.values()] and not values.left
+    assert not values.left
 
 
 def test_a_parameter_of_another_shape_in_the_same_memory_has_left():
@@ -109,7 +111,7 @@ def test_an_exchange_calls_no_python_function_for_each_tensor():
     def calls(tensors):
         module = nn.ParameterList(torch.rand(3) for _ in range(tensors))
         values = warm(module, [str(index) for index in range(tensors)])
-        merged = dict(values.read(0))
+        merged = values.read(0)
         events = []
         sys.setprofile(lambda frame, event, _: events.append(event))
         try:
