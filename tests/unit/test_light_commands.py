@@ -51,3 +51,23 @@ def test_nothing_heavy_is_imported(code):
     command = [sys.executable, "-c", CHECK.format(code=code)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
+
+
+def test_the_quick_help_of_launch_is_hydras():
+    command = [sys.executable, "-m", "dd_lightning.cli", "launch", "--help"]
+    quick, hydras = (
+        subprocess.check_output([*command, *more], timeout=120) for more in ([], ["seed=0"])
+    )
+    assert quick == hydras
+
+
+@pytest.mark.parametrize("name", ["export", "estimate"])
+def test_a_command_that_needs_torch_imports_no_framework_and_no_compiler(name):
+    code = f"""
+import importlib, sys
+from dd_lightning.cli import COMMANDS
+importlib.import_module(COMMANDS["{name}"][0])
+heavy = {{"lightning", "pytorch_lightning", "torch._dynamo", "numba"}} & sys.modules.keys()
+assert not heavy, heavy
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)

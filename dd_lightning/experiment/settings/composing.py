@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import string
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 import hydra
 import yaml
 from hydra.core.global_hydra import GlobalHydra
+from hydra.core.object_type import ObjectType
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
@@ -40,6 +42,12 @@ def compose(overrides: Iterable[str], config_dir: Folder = None) -> DictConfig:
         if not path.is_dir():
             raise refuse("--config-dir", str(path), "a folder that exists")
         words.append(f"hydra.searchpath=[{quoted(f'file://{path}')}]")
+    with _own_hydra():
+        return hydra.compose("config", words, return_hydra_config=True)
+
+
+@contextmanager
+def _own_hydra() -> Iterator[None]:
     use_our_yaml_reader()
     callers_hydra = GlobalHydra.instance().hydra
     GlobalHydra.instance().clear()
@@ -48,9 +56,24 @@ def compose(overrides: Iterable[str], config_dir: Folder = None) -> DictConfig:
             _in_one_line(),
             hydra.initialize_config_module("dd_lightning.conf", version_base="1.3"),
         ):
-            return hydra.compose("config", words, return_hydra_config=True)
+            yield
     finally:
         GlobalHydra.instance().hydra = callers_hydra
+
+
+def launch_help() -> str:
+    """Return the help that Hydra would print. It takes seconds for that, since it copies all its
+    schemas whenever it lists a group."""
+    with _own_hydra():
+        loader: Any = GlobalHydra.instance().config_loader()
+        options = loader.repository.get_group_options
+        groups = [name for name in options("", ObjectType.GROUP) if name != "hydra"]
+        for group in groups:
+            groups += [f"{group}/{name}" for name in options(group, ObjectType.GROUP)]
+        choices = {group: sorted(options(group)) for group in sorted(groups)}
+        template = loader.repository.load_config("hydra/help/launch").config.template
+    lines = (f"{group}: {', '.join(names)}\n" for group, names in choices.items() if names)
+    return string.Template(template).substitute(APP_CONFIG_GROUPS="".join(lines))
 
 
 def compose_values(overrides: Iterable[str], config_dir: Folder = None) -> dict[str, Any]:

@@ -42,6 +42,7 @@ from dd_lightning.experiment.settings.composing import (
     WRONG_SETTINGS,
     PastHydra,
     errors_raised,
+    launch_help,
     values_of,
 )
 from dd_lightning.experiment.settings.hydra_files import (
@@ -97,6 +98,9 @@ def main(argv: list[str] | None = None) -> None:
     """Run Hydra with these arguments (None: the process's own); SystemExit unless all went well."""
     if argv is not None:
         sys.argv = ["dd-lightning launch", *argv]
+    if sys.argv[1:] in (["-h"], ["--help"]):  # beside `--config-dir`, Hydra lists that folder too
+        print(launch_help())
+        raise SystemExit(0)
     mask_output(sys.argv[1:])
     warnings.filterwarnings("ignore", ".*LeafSpec")  # torch says it of Lightning, in every job
     use_our_yaml_reader()
