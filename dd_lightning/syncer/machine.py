@@ -16,7 +16,9 @@ from dd_lightning.syncer.history import CheckpointInfo, thinned
 MOST_THREADS = 32  # of merge_threads=auto; a larger model is better served by several syncers
 PARAMETERS_A_THREAD = 125e6  # for which `merge=auto` is given a thread to whiten, at most
 QUICKEST_STEP_S = 0.25  # that is assumed where the step's time is not known
-CIPHER_S = 2.1  # CPU seconds for a GB on the wire, from scripts/benchmarks/bench_ports.py
+# CPU seconds for a GB on the wire, in either direction, as in scripts/benchmarks/bench_ports.py.
+WIRE_S = 2.1  # of all threads, with the relay's
+CIPHER_S = 0.8  # of the one that encrypts, on a fast core: 10 Gbit/s
 SHARED_CIPHER = 0.5  # of a core
 SPARE_FILES = 1.2  # which checkpoints stay depends on the exact steps at which they are written
 MOST_PLAYED = 2000  # checkpoints; a run with more fills the whole history
@@ -178,7 +180,7 @@ def request_for(
         threads = min(max(1, needed), MOST_THREADS)
     # One core serves the protocol and the checkpoints. The cipher needs one of its own only if it
     # is busy, and no whitening threads idle between two merges.
-    cipher_share = cipher_s(learners * own * traffic.wire_bytes) / cycle_s
+    cipher_share = WIRE_S * learners * own * traffic.wire_bytes / 1e9 / cycle_s
     other_cores = 2 if cipher_share > SHARED_CIPHER and not whitens else 1
 
     room = room_bytes(parameters / algorithm.fragments, algorithm.max_in_flight)

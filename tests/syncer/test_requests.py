@@ -54,9 +54,10 @@ def test_the_disk_holds_what_a_run_of_that_length_keeps(estimate):
 
 
 def test_the_thread_that_encrypts_limits_a_large_run_and_the_advice_lifts_that(estimate):
-    words = "algorithm.merge=average learners=12 --memory-gb 999"
+    words = "algorithm.merge=average learners=32 merge_threads=64 --memory-gb 9999"
     found = estimate(words)
     assert found["binding"] == "syncer's encryption" and found["steady_h"] > 2 * 24
+    assert 8e-9 * found["bytes_per_hour"] / 3600 == pytest.approx(10, rel=0.1)  # Gbit/s
     (advice,) = (text for text in found["advice"] if "encrypts" in text)
     syncers = advice.partition("take ")[2].partition(",")[0]
     assert estimate(f"{words} {syncers}")["steady_h"] == pytest.approx(24)
