@@ -10,6 +10,7 @@ for (`transfers.py`).
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import math
 import re
@@ -105,6 +106,7 @@ class ModelValues:
         self._changed: dict[str, Late] = {}  # whether they have, where it was asked
         self._as_written: dict[str, Tensor] = {}  # samples of frozen parameters that have come
         self._moved: dict[str, Late] = {}  # whether they differ from that, where it was asked
+        self._by_size: dict[tuple[str, ...], list[str]] = {}  # of the first merges
         self._has_looked = False
         self._rebases = False  # the last apply has needed its snapshot on the device
         self._always_averaged: Callable[[str], bool] = lambda name: False
@@ -289,7 +291,7 @@ class ModelValues:
         own = [entry.tensor for entry in self.entries.by_name.values() if entry.is_parameter]
         trained = sum(one.requires_grad for one in own)
         self._masters = MasterCopies(optimizers, own)
-        self._undo = UndoCheck(optimizers if self._fragments else (), self._parameter, trained)
+        self._undo = UndoCheck(optimizers if self._fragments else (), self._held, trained)
 
     def take_buffers_as_they_are(self) -> None:
         """Before the first step: a buffer has changed once it differs from what it is now."""
@@ -433,9 +435,16 @@ class ModelValues:
     def _lasting(self, names: Sequence[str]) -> Iterator[None]:
         """What the block writes into these tensors reaches the optimizers' master copies too."""
         # Usually neither of the two needs the tensors, so they are looked up only on demand.
-        in_layout = (n for n in _wholes(names) if n in self._tensors and n not in self.left)
-        with self._masters.moving(map(self._held, _wholes(names))), self._undo.merging(in_layout):
+        parameters = functools.partial(self._largest_first, tuple(names))
+        with self._masters.moving(map(self._held, _wholes(names))), self._undo.merging(parameters):
             yield
+
+    def _largest_first(self, names: tuple[str, ...]) -> list[str]:
+        """Return the parameters of the layout that these names are, or have rows of."""
+        if names not in self._by_size:
+            found = (name for name in _wholes(names) if name in self._tensors)
+            self._by_size[names] = sorted(found, key=lambda name: -self._held(name).numel())
+        return [name for name in self._by_size[names] if name not in self.left]
 
     def _copy_in(self, located: Located, values: Mapping[str, Tensor]) -> None:
         """Write those of the tensors that are not in shards."""
@@ -487,11 +496,6 @@ class ModelValues:
         if whole in self._tensors:
             self._tensors[whole], self._stand_ins[whole] = tensor, tensor.detach()
         return tensor
-
-    def _parameter(self, name: str) -> Tensor:
-        """As `_held`, but quick as long as the parameter is the same object."""
-        known = self._tensors[name]
-        return known if self.entries.find(name) is known else self._held(name)
 
     def _trains(self, name: str) -> bool:
         if name not in self._frozen:

@@ -2,9 +2,9 @@
 
     python scripts/benchmarks/bench_learner_tensors.py [--tensors 20000] [--elements 1200]
 
-A real syncer on loopback merges one fragment in each step. All figures are the learner's CPU time.
-The start and the resume include the first step. The export is a process of its own, and is also
-compared with one that loads the checkpoint with torch and writes it with safetensors.
+All figures are the learner's CPU time, with a real syncer on loopback. Those of its threads are for
+one merged fragment. The start and the resume include the first step. The export is a process of its
+own, and is also compared with one that loads the checkpoint with torch and writes safetensors.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import argparse
 import contextlib
 import json
 import resource
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -25,6 +24,7 @@ import torch
 from torch import nn
 
 from dd_lightning import Learner
+from dd_lightning.learner.exchange.compiling import compile_codecs
 
 FEW = 32  # tensors
 COLUMNS = 40
@@ -46,8 +46,8 @@ def seconds_of(*command: Any) -> float:
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def step(learner: Learner, weights: list[torch.Tensor]) -> tuple[float, float]:
-    """Make a step, and wait for a merge. Return the time of this thread, and of the others."""
+def step(learner: Learner, weights: list[torch.Tensor]) -> tuple[float, float, int]:
+    """Make a step and wait. Return this thread's time, the others', and how many merges came."""
     assert learner.session is not None
     with torch.no_grad():
         torch._foreach_mul_(weights, 0.999)
@@ -61,7 +61,8 @@ def step(learner: Learner, weights: list[torch.Tensor]) -> tuple[float, float]:
     while learner.session.traffic["fragments"] == merges and time.monotonic() < deadline_s:
         time.sleep(0.02)
     time.sleep(0.05)  # in which the next round opens
-    return own_s, time.process_time() - time.thread_time() - others_s
+    others_s = time.process_time() - time.thread_time() - others_s
+    return own_s, others_s, learner.session.traffic["fragments"] - merges
 
 
 def train(model: nn.Module, address: str) -> dict[str, float]:
@@ -79,8 +80,8 @@ def train(model: nn.Module, address: str) -> dict[str, float]:
         found[life] = time.process_time() - began_s
         if state is None:
             times = [step(learner, weights) for _ in range(2 * FRAGMENTS)][FRAGMENTS:]
-            found["training thread"] = statistics.median(own for own, _ in times)
-            found["other threads"] = statistics.mean(others for _, others in times)
+            own_s, others_s, merges = map(sum, zip(*times, strict=True))
+            found |= {"training thread": own_s / merges, "other threads": others_s / merges}
             state = learner.state_dict()
             learner.leave(says_goodbye=False)
     learner.end()
@@ -116,7 +117,8 @@ def main() -> None:
     options = parser.parse_args()
     torch.set_num_threads(1)
     rows = options.elements // COLUMNS
-    many = measure(options.tensors, rows)  # first, so that it pays for what is loaded once
+    compile_codecs(nn.Linear(4096, 4096))  # so that neither pays for what is loaded once
+    many = measure(options.tensors, rows)
     few = measure(FEW, rows * options.tensors // FEW)
     for name in ("training thread", "other threads", "start", "resume", "export"):
         more_us = 1e6 * (many[name] - few[name]) / options.tensors

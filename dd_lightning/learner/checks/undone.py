@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -78,20 +79,23 @@ class UndoCheck(Check):
         self._left = 0 if is_off or solves or not optimizers else self.TRIALS
 
     @contextlib.contextmanager
-    def merging(self, names: Iterable[str]) -> Iterator[None]:
-        """Take samples around a `with` block that writes a merge into these parameters."""
-        trained = []
+    def merging(self, names: Callable[[], Sequence[str]]) -> Iterator[None]:
+        """Take samples around a `with` block that writes a merge into parameters.
+
+        Args:
+            names: returns the names of those parameters, the largest first.
+        """
+        trained: list[str] = []
         if self._left or self._trials:
-            written = {name: self._find(name) for name in names}
-            for name in written:
-                self._trials.pop(name, None)
-            trained = [name for name, tensor in written.items() if tensor.requires_grad]
-            trained.sort(key=lambda name: -written[name].numel())
+            written = names()
+            self._trials = {name: t for name, t in self._trials.items() if name not in written}
+            candidates = (name for name in written if self._find(name).requires_grad)
+            trained = list(itertools.islice(candidates, 4))
         if not trained or not self._left:
             yield
             return
         self._left -= 1
-        name = trained[self._left % min(4, len(trained))]  # the four largest take turns
+        name = trained[self._left % len(trained)]  # the four largest take turns
         before = self._sample(name)
         yield
         self._trials[name] = _Trial([before, self._sample(name)])

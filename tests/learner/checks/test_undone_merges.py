@@ -14,7 +14,7 @@ def train(undone_every):
     check = UndoCheck([torch.optim.SGD(parameters.values())], parameters.__getitem__, 2)
     for merge in range(UndoCheck.TRIALS):
         name = "ab"[merge % 2]
-        with check.merging([name]):
+        with check.merging([name].copy):
             parameters[name].data += 1
         for step in (-1, 0.1) if merge % undone_every == 0 else (2, 2):
             parameters[name].data += step
