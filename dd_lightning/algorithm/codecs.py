@@ -460,6 +460,11 @@ class _BundledRows(Opened):
         self._kernels = (few_bits if codec.BITS < 4 else rounding).for_full_rows(False)
 
     @property
+    def greatest_magnitudes(self) -> np.ndarray:
+        """A bound on the magnitudes in each row."""
+        return rounding.greatest_magnitudes(self._bits, self._grids())
+
+    @property
     def rounded(self) -> Rounded | None:
         """See `Source`."""
         return None if self._bits < 4 else Rounded(self._bits, self._grids(), self._codes())

@@ -13,11 +13,13 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from dd_lightning.algorithm.bundles import Bundle, Flat
 from dd_lightning.algorithm.keyframes import row_distances
+from dd_lightning.algorithm.sums import as_tensor
 from dd_lightning.protocol.actions import MAIN, ROUNDED, CoarseCopy, CopyId, DownloadPlan
 from dd_lightning.transport.payload import Encoded, PayloadCodec
 
-Distances = Mapping[str, np.ndarray]  # of each row, by tensor
+Distances = Mapping[Bundle, np.ndarray]  # of each row
 ROUNDING = 1 / 250  # of a row's greatest magnitude: more than rounding to 8 bits moves a value
 
 
@@ -67,11 +69,11 @@ class Copies:
         ]
         if rounded:
             target = codec.tensors(main)
-            sizes = {name: row_distances(target[name], threads=threads) for name in moved}
+            sizes = {bundle: _distances(bundle, target, None, threads) for bundle in moved}
             for version in rounded:
                 distances[version, ROUNDED] = {
-                    name: rows + ROUNDING * (sizes[name] + rows)
-                    for name, rows in distances[version, MAIN].items()
+                    bundle: rows + ROUNDING * (sizes[bundle] + rows)
+                    for bundle, rows in distances[version, MAIN].items()
                 }
         values = {copy: old[copy] for copy in plan.kept if copy in old}
         changes = {}
@@ -82,7 +84,7 @@ class Copies:
             values[number, order.name] = made
             own = codec.tensors(made)
             target = codec.tensors(main)
-            apart = {name: row_distances(own[name], target[name], threads) for name in moved}
+            apart = {bundle: _distances(bundle, own, target, threads) for bundle in moved}
             if order.name == MAIN:
                 main = made
                 distances = {
@@ -97,9 +99,19 @@ class Copies:
         return Copies(values, distances, changes, held)
 
 
-def _further(distances: Distances, moved: Distances) -> dict[str, np.ndarray]:
+def _distances(bundle: Bundle, own: Flat, other: Flat | None, threads: int) -> np.ndarray:
+    """Return the `row_distances` of each of a bundle's tensors, one after the other."""
+    tensor = as_tensor(own.make(bundle))
+    target = None if other is None else as_tensor(other.make(bundle))
+    if bundle.is_lone:
+        return row_distances(tensor, target, threads)
+    difference = tensor if target is None else tensor - target
+    return np.asarray(np.abs(bundle.to_rows(difference.numpy(), "a")).max(1))
+
+
+def _further(distances: Distances, moved: Distances) -> Distances:
     """Return a copy's distances to the main one, after that has moved."""
-    return {name: rows + moved[name] for name, rows in distances.items()}
+    return {bundle: rows + moved[bundle] for bundle, rows in distances.items()}
 
 
 def _advance(
@@ -121,6 +133,8 @@ def _advance(
         return codec.in_bits(order.bits).change(source, codec.tensors(main), None, threads)
     # A keyframe must bring every source to the same values, so the farthest one counts.
     of_sources = [distances[source] for source in order.sources]
-    names = set(of_sources[0]).intersection(*of_sources)
-    farthest = {name: np.max([distance[name] for distance in of_sources], 0) for name in names}
+    farthest: dict[str, np.ndarray] = {}
+    for bundle in set(of_sources[0]).intersection(*of_sources):
+        rows = np.max([distance[bundle] for distance in of_sources], 0)
+        farthest.update(zip(bundle.names, np.split(rows, bundle.first_rows[1:-1]), strict=True))
     return codec.keyframe(main, farthest, threads)

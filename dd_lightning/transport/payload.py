@@ -376,7 +376,8 @@ class PayloadCodec:
             if bundle not in coded:
                 table.copy(joined(values, bundle), data, bundle)
                 continue
-            move = Difference(joined(anchor, bundle), joined(values, bundle), _owed(owed, bundle))
+            owing = joined(owed, bundle) if bundle.names[0] in owed else None
+            move = Difference(joined(anchor, bundle), joined(values, bundle), owing)
             opened: Any = table.open(data, bundle)
             if share and not self.makes_up:  # its writer does not tell what it leaves out
                 _in_pieces({bundle: opened.writer(move, None)}, self.threads)
@@ -595,7 +596,8 @@ class PayloadCodec:
             if len(self._tables) > MOST_TABLES * len(self._fragments):
                 self._tables.clear()
             try:
-                table = Table(parts, self._shapes, codec, self._optional.difference(unfrozen))
+                as_is = self._optional.difference(unfrozen)
+                table = Table(parts, self._shapes, codec, as_is, set(unfrozen))
             except ValueError as error:
                 raise PayloadError(CODEC, str(error)) from error
             self._tables[key] = table
@@ -669,17 +671,6 @@ def _opened(table: Table, data: np.ndarray) -> Bundled:
 
 def _room_for(table: Table) -> np.ndarray:
     return large_empty(table.bytes.length, torch.uint8).numpy()
-
-
-def _owed(owed: Mapping[str, Tensor], bundle: Bundle) -> Tensor | Joined | None:
-    """Nothing is owed at first, nor of a tensor that was frozen until now."""
-    if all(map(getattr(owed, "shapes", owed).__contains__, bundle.names)):
-        return joined(owed, bundle)
-    if not any(name in owed for name in bundle.names):
-        return None
-    shapes = zip(bundle.names, bundle.shapes, strict=True)
-    zeros = {name: torch.zeros(shape, dtype=torch.bfloat16) for name, shape in shapes}
-    return joined({name: owed.get(name, zeros[name]) for name in zeros}, bundle)
 
 
 def _feedback_of(codec: Codec) -> float:

@@ -34,6 +34,7 @@ class Table:
 
     Args:
         as_is: the tensors that travel raw, whatever the codec.
+        alone: those that share no bundle, so that others stay as they are when these are added.
 
     Attributes:
         checked: notes of whoever has found such a payload sound.
@@ -45,6 +46,7 @@ class Table:
         shapes: Mapping[str, Shape],
         codec: Codec = RAW,
         as_is: Collection[str] = (),
+        alone: Collection[str] = (),
     ) -> None:
         self.parts = tuple(parts)
         self.codec = codec
@@ -57,7 +59,10 @@ class Table:
         }
         self.bytes = Places(self.shapes, list(map(self._num_bytes, parts)))
         self._shares = {kind: self._takes_bundles(*kind) for kind in kinds}
-        of_parts = [kind if self._shares[kind] else None for kind in self._kinds.values()]
+        of_parts = [
+            kind if self._shares[kind] and name not in alone else None
+            for name, kind in self._kinds.items()
+        ]
         self.bundles = bundled(self.shapes, of_parts)
         self.coded = [bundle for bundle in self.bundles if not self._kinds[bundle.names[0]][0]]
         self._readers: dict[Bundle, Callable[[np.ndarray], Any]] = {}

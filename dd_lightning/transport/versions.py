@@ -18,7 +18,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from dd_lightning.algorithm.bundles import Bundle, Bundled, Flat
+from dd_lightning.algorithm.bundles import Bundle, Bundled, Flat, each_bundle
 from dd_lightning.algorithm.codecs import Opened
 from dd_lightning.algorithm.keyframes import KeyframeCodec
 from dd_lightning.algorithm.sums import Joined, Source, as_source, pieces
@@ -119,7 +119,10 @@ class Published:
         made.whole, made.older = whole, older[max(0, len(older) - keep) :]
         if plan.traced:
             (change,) = self.codec.open_changes(self.fragment, follows.payload, follows.data)
-            moved = {n: c.greatest_magnitudes for n, c in change.items() if isinstance(c, Opened)}
+            parts = each_bundle(change)
+            moved = {
+                key: part.greatest_magnitudes for key, part in parts if isinstance(part, Opened)
+            }
             made.copies = self.copies.next(
                 self.codec, plan, version[1], self.whole, whole, moved, threads
             )
