@@ -20,7 +20,7 @@ import struct
 import threading
 import zipfile
 import zlib
-from collections import ChainMap, deque
+from collections import ChainMap, OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -57,11 +57,26 @@ from dd_lightning.theta import SyncerCheckpoint, read_checkpoint
 log = logging.getLogger(__name__)
 FREE_BYTES = 1 << 28  # so much of a checkpoint may be in memory twice, however small a fragment is
 MOST_TWICE = 2  # fragments of a larger model, with their optimizer's state
+_PLAIN = {str, int, float, bool, type(None)}
 _SETTING = threading.Lock()  # one of torch's, for the whole process
 _UNFINISHED = re.compile(r"step-\d+-\d+\.ckpt\..*")
 
 
 # --------------------------------------------------------------------- writing
+
+
+def _each_tensor(value: Any, change: Callable[[Tensor], Any]) -> Any:
+    """As `apply_to_collection`, which takes seconds for the layout of a model of many tensors."""
+    kind = type(value)
+    if kind in _PLAIN:
+        return value
+    if kind in (list, tuple):
+        return kind(
+            [item if type(item) in _PLAIN else _each_tensor(item, change) for item in value]
+        )
+    if kind in (dict, OrderedDict):
+        return kind(zip(value, _each_tensor(list(value.values()), change), strict=True))
+    return apply_to_collection(value, Tensor, change)
 
 
 class Unwritten:
@@ -79,7 +94,7 @@ class Unwritten:
         self._needed: set[int] = set()  # all that were ever among the first
         self._small: list[tuple[int, bytes]] = []  # place in the file, and what belongs there
         self._end = 0
-        apply_to_collection(checkpoint, Tensor, self._add)
+        _each_tensor(checkpoint, self._add)
         self.num_bytes = sum(storage.nbytes() for storage in self._left.values())
 
     def _add(self, tensor: Tensor) -> None:
@@ -217,7 +232,7 @@ class BackgroundCheckpointIO(TorchCheckpointIO):
         if storage_options is None:
             super().save_checkpoint(checkpoint, path)
             return
-        shared = apply_to_collection(checkpoint, Tensor, Tensor.detach)
+        shared = _each_tensor(checkpoint, Tensor.detach)
         unwritten = Unwritten(shared)
         num_bytes = unwritten.num_bytes
         self._writes.append(unwritten)
@@ -239,7 +254,7 @@ class BackgroundCheckpointIO(TorchCheckpointIO):
     def load_checkpoint(self, path: Any, *_: Any, **__: Any) -> dict[str, Any]:
         """Θ stays in the file until it is copied into place, so that it is in memory once."""
         found = load_checkpoint(Path(path))
-        states = apply_to_collection(found["optimizer_states"], Tensor, Tensor.clone)
+        states = _each_tensor(found["optimizer_states"], Tensor.clone)
         return found | {"optimizer_states": states}
 
     def _write(self, checkpoint: dict[str, Any], path: Path, unwritten: Unwritten) -> None:

@@ -58,6 +58,8 @@ def main(argv: list[str] | None = None) -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
     with contextlib.ExitStack() as close:
+        gc.freeze()  # else each full collection looks through all that torch and Lightning have
+        close.callback(gc.unfreeze)
         try:
             settings = parse(sys.argv[1:] if argv is None else argv)
             _keep_private(settings.run_dir, close)

@@ -19,6 +19,7 @@ import msgspec
 import torch
 from lightning.pytorch import LightningModule
 from torch import Tensor, nn
+from torch.nn.modules.module import _IncompatibleKeys
 from torch.optim import Optimizer
 from torch.utils.data import IterableDataset
 
@@ -704,4 +705,10 @@ class SyncerModule(LightningModule):
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
         """Θ from canonical names."""
-        return self.theta.load_state_dict(state_dict, *args, **kwargs)
+        own = self.merger.theta.by_name
+        shapes = {name: getattr(value, "shape", None) for name, value in state_dict.items()}
+        if shapes != {name: tensor.shape for name, tensor in own.items()}:
+            return self.theta.load_state_dict(state_dict, *args, **kwargs)  # it says what differs
+        with torch.no_grad():  # A module's own way looks through all names for each submodule.
+            torch._foreach_copy_(list(own.values()), [state_dict[name] for name in own])
+        return _IncompatibleKeys([], [])
