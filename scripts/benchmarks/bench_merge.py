@@ -5,7 +5,8 @@
     python scripts/benchmarks/bench_merge.py --whitened
     python scripts/benchmarks/bench_merge.py --billion [--threads 2] [--fragments 24]
         [--strips 1 2 4 8 0]
-    python scripts/benchmarks/bench_merge.py --small [--codec int4] [--resume]
+    python scripts/benchmarks/bench_merge.py --small [--codec int4]
+    python scripts/benchmarks/bench_merge.py --resume
 
 The syncer's way goes from received bytes to the bytes of the new version: check, decode, merge,
 outer step, encode. A learner's goes from its parameters to the bytes that are sent, and from
@@ -14,21 +15,28 @@ received bytes into its parameters. A plain read and copy of as many bytes stand
 `--billion` merges fragments of a Llama of 1.1B parameters as `algorithm.merge=auto` does, and
 scales their time up to the whole model. With `--threads` it also compares those with one thread.
 `--small` gives the time of many small tensors as a ratio to that of a few with as many elements.
+`--resume` gives that ratio for a syncer's process, in a short run and in the resume after it.
 """
 
 from __future__ import annotations
 
 import argparse
 import dataclasses
+import json
 import math
+import subprocess
+import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from unittest.mock import patch
 
+import psutil
 import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
+from dd_lightning import Learner
 from dd_lightning.algorithm.products import LEAST_INT8_ROWS, has_int8_products
 from dd_lightning.algorithm.whitening import TILE, operations
 from dd_lightning.learner.values import ModelValues
@@ -224,6 +232,40 @@ def bench_small(learners: int, codec: str) -> None:
             print(f"{codec}, {model}, {work}: {small / large:.2f} ({small:.1f} ns, {large:.1f} ns)")
 
 
+def syncer_seconds(folder: str, shapes: Shapes | None) -> float:
+    """Return a syncer's CPU seconds: for a run of these tensors, or for a resume until it rests."""
+    command = [sys.executable, "-m", "dd_lightning.cli", "syncer", "--run-dir", folder]
+    command += ["--listen", "tcp://127.0.0.1:0", "learners=1", "algorithm.sync_every=24"]
+    command += ["max_steps=24"] if shapes else ["max_steps=48", "--resume"]
+    syncer = psutil.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    try:
+        address = json.loads(syncer.stdout.readline())["listening"]
+        if shapes:
+            module = nn.ParameterList(map(torch.randn, shapes))
+            optimizer = torch.optim.SGD(module.parameters())
+            with Learner(module, optimizer, syncer=address, learner="0") as learner:
+                for _ in range(24):
+                    optimizer.step()
+                    learner.step(tokens=1)
+        while syncer.cpu_percent(1.0) > 5:
+            pass
+        return sum(syncer.cpu_times()[:2])
+    finally:
+        syncer.terminate()
+        syncer.wait(120)
+
+
+def bench_resume() -> None:
+    """Print what a syncer takes for 20,000 tensors, and for 32."""
+    many = [(24, 40), (40, 24), (24, 120), (40,), (120,)] * 4000
+    seconds = []
+    for shapes in (many, few_like(many)):
+        with tempfile.TemporaryDirectory() as folder:
+            seconds.append([syncer_seconds(folder, shapes), syncer_seconds(folder, None)])
+    for work, small, large in zip(("a run of one round", "its resume"), *seconds, strict=True):
+        print(f"{work}: {small / large:.2f} ({small:.1f} s, {large:.1f} s)")
+
+
 def bench_whitened(learners: int, threads: int) -> None:
     """Print the rate of whole merges, from bytes to bytes, and the cores that they keep busy."""
     square = torch.randn(ROWS, ROWS)
@@ -321,6 +363,7 @@ def main() -> None:
     parser.add_argument("--billion", action="store_true", help="`auto`, at 1.1B parameters")
     parser.add_argument("--fragments", type=int, default=1, help="how many of its 24 are merged")
     parser.add_argument("--small", action="store_true", help="many small tensors")
+    parser.add_argument("--resume", action="store_true", help="a syncer of 20,000 tensors")
     strips = [*STRIPS, 0]
     parser.add_argument(
         "--strips", type=int, nargs="+", choices=strips, default=strips, help="0: no whitening"
@@ -329,6 +372,9 @@ def main() -> None:
     torch.set_num_threads(1)
     if options.billion:
         bench_billion(options.contributions[0], options.threads, options.fragments, options.strips)
+        return
+    if options.resume:
+        bench_resume()
         return
     if options.small:
         for codec in options.codec:

@@ -6,7 +6,9 @@ All have the same network, of 67 million parameters (`WIDTH=1792` in the environ
 on this machine, and merge it every 8 steps. A step only moves the weights a little, and lasts so
 long that the processors keep up. A run of a quarter of the steps is subtracted, and with it all
 that starts and ends a run. torchft gets an environment of its own, made in the folder (default: a
-temporary one), with the torch of this one.
+temporary one), with the torch of this one, unless this one has it.
+
+With `EXPERTS=1` in the environment, each layer is cut into matrices of 64 by 128.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -35,7 +38,9 @@ REPLICAS = 2
 WIDTH = int(os.environ.get("WIDTH", "4096"))  # of the network, by which replicas are told it
 DEPTH = 4
 STEP_S = 0.015 * (WIDTH / 1000) ** 2
-MODEL_GB = 4e-9 * DEPTH * WIDTH * (WIDTH + 1)
+SHAPE = (64, 128) if os.environ.get("EXPERTS") == "1" else (WIDTH, WIDTH)  # of a matrix
+MATRICES = WIDTH**2 // (SHAPE[0] * SHAPE[1])  # in a layer
+MODEL_GB = 4e-9 * DEPTH * MATRICES * SHAPE[0] * (SHAPE[1] + 1)
 LIMIT_S = 300.0
 END_S = 3.0
 THEIRS = {"TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}  # torch looks for us, who are not there
@@ -43,6 +48,7 @@ OURS = {  # settings of the syncer
     "as DiLoCo": ["algorithm=diloco"],
     "codec=none": ["algorithm=paper", "algorithm.fragments=4", "algorithm.codec=none"],
     "codec=int4": ["algorithm=paper", "algorithm.fragments=4"],
+    "default": [],
 }
 
 # -------------------------------------------------------------------------------------------------
@@ -54,23 +60,28 @@ class Network(nn.Sequential):
 
     def __init__(self) -> None:
         torch.manual_seed(0)
-        super().__init__(*(nn.Linear(WIDTH, WIDTH) for _ in range(DEPTH)))
+        super().__init__(*(self._layer() for _ in range(DEPTH)))
         torch.manual_seed(int(os.environ["REPLICA"]))
-        self.moves = 1e-3 * torch.randn(WIDTH, WIDTH)
+        self.moves = 1e-3 * torch.randn(SHAPE)
         self.steps = 0
+
+    @staticmethod
+    def _layer() -> nn.Module:
+        return nn.Sequential(*(nn.Linear(*reversed(SHAPE)) for _ in range(MATRICES)))
 
     def step(self) -> Tensor:
         """Move one of the layers, each once between two merges; a loss."""
         time.sleep(STEP_S)
         if (layer := self.steps % EVERY) < DEPTH:
-            self[layer].weight.data += self.moves
+            for part in self[layer]:
+                part.weight.data += self.moves
         self.steps += 1
-        return self[0].bias.square().sum()
+        return self[0][0].bias.square().sum()
 
 
 def optimizer_of(model: nn.Module) -> torch.optim.Optimizer:
-    """The inner one."""
-    return torch.optim.SGD(model.parameters(), lr=1e-3)
+    """The inner one. The default algorithm whitens only the work of Adam."""
+    return torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 
 def with_torchft(steps: int) -> float:
@@ -159,6 +170,8 @@ class Cost(NamedTuple):
 
 def make_environment(folder: Path) -> Path:
     """torchft with this interpreter's other packages; returns its `bin`."""
+    if found := shutil.which("torchft_lighthouse"):
+        return Path(found).parent
     if not (folder / "bin" / "torchft_lighthouse").exists():
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(folder)], check=True)
         own = next((folder / "lib").glob("python*/site-packages"))
@@ -224,7 +237,7 @@ def cpu_s(process: subprocess.Popen[str]) -> float:
 def measure_torchft(folder: Path, steps: int, quick: bool = False) -> Iterator[Cost]:
     """DiLoCo and Streaming DiLoCo; the helper is the lighthouse."""
     programs = make_environment(folder)
-    python = programs / "python"
+    python = programs / "python" if (programs / "python").exists() else Path(sys.executable)
     ways = (("DiLoCo", 1), ("Streaming DiLoCo", DEPTH))
     for name, fragments in ways[-1:] if quick else ways:
         with socket.create_server(("127.0.0.1", 0)) as free:
@@ -245,7 +258,7 @@ def measure_ours(folder: Path, steps: int, quick: bool = False) -> Iterator[Cost
 
     python = Path(sys.executable)
     ways = list(OURS.items())
-    for number, (name, settings) in enumerate(ways[-1:] if quick else ways):
+    for number, (name, settings) in enumerate(ways[-2:] if quick else ways):
         run = folder / f"{steps}-{number}"
         command = [str(python), "-m", "dd_lightning.cli", "syncer", "--run-dir", str(run)]
         command += ["--listen", "tcp://127.0.0.1:0", *settings, f"algorithm.sync_every={EVERY}"]
@@ -256,8 +269,9 @@ def measure_ours(folder: Path, steps: int, quick: bool = False) -> Iterator[Cost
             used = cpu_of_replicas(python, with_lightning, steps, {"DD_SYNCER": address})
             helped = cpu_s(syncer) - before
         merges = [event for event in read_tape(run / TAPE) if event["event"] == "merge"]
-        fragments = 1 if "diloco" in settings[0] else 4
+        fragments = len({merge["fragment"] for merge in merges})
         contributions = sum(len(merge["contributors"]) for merge in merges)
+        name += f" ({merges[-1]['rule']})" if not settings else ""
         yield Cost(f"dd_lightning, {name}", used, helped, MODEL_GB * contributions / fragments)
 
 
@@ -266,7 +280,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--steps", type=int, default=128, help="of each replica")
     parser.add_argument("--environment", type=Path, help="folder for torchft")
-    parser.add_argument("--quick", action="store_true", help="only Streaming DiLoCo and int4")
+    parser.add_argument("--quick", action="store_true", help="only Streaming DiLoCo, and 4 bits")
     parser.add_argument("--replica", choices=REPLICA, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.replica is not None:
