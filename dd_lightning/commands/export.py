@@ -132,10 +132,11 @@ def _write_tensors(
         tensors = {**module.state_dict(), **unplaced}
     state.require(prefix, f"{GIVE_LEARNER}, or --format hf" if state.described else GIVE_LEARNER)
     tensors = without_prefix(tensors, prefix, state) if prefix else dict(tensors)
-    others = [name for name, value in tensors.items() if not isinstance(value, Tensor)]
+    others = {name for name, value in tensors.items() if not isinstance(value, Tensor)}
     repeated = repeated_names({name: tensors[name] for name in tensors if name not in others})
     if arguments.tied_once:
-        tensors = {name: value for name, value in tensors.items() if name not in repeated}
+        for name in repeated:
+            del tensors[name]
     if form == "state_dict":
         save_torch(tensors, out)
         return len(tensors)

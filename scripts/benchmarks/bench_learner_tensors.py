@@ -66,7 +66,7 @@ def step(learner: Learner, weights: list[torch.Tensor]) -> tuple[float, float, i
 
 
 def train(model: nn.Module, address: str) -> dict[str, float]:
-    weights = list(model.parameters())
+    weights: list[torch.Tensor] = list(model.parameters())
     optimizer = torch.optim.SGD(weights)
     found = {}
     state = None

@@ -60,7 +60,10 @@ class Model:
     def read(self, *_: Any) -> Any:
         return {}
 
-    own = near = kept = write = dtype = read
+    own = near = kept = write = read
+
+    def dtypes(self, _: Any) -> Any:
+        return []
 
     def encode(self, upload: msg.Contribution) -> Encoded:
         """Return the bytes that every learner sends for such an upload."""

@@ -46,7 +46,10 @@ class NoValues:
     def read(self, *_: Any) -> Any:
         return {}
 
-    own = near = kept = write = dtype = read
+    own = near = kept = write = read
+
+    def dtypes(self, _: Any) -> Any:
+        return []
 
 
 class Machine:

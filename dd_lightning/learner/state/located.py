@@ -23,7 +23,13 @@ from dd_lightning.learner.transfers import Like, Packing
 USES = 4  # of a fragment in one cycle: it is read, rebased and written, and its dtypes are asked
 _NOWHERE = {"": torch.empty(0, dtype=torch.float32, device="cpu")}  # a table that never changes
 _DTYPE = operator.attrgetter("dtype")
-_MARKS = (id, _DTYPE, Tensor.data_ptr, Tensor.stride, operator.attrgetter("shape"))
+_MARKS: tuple[Callable[[Any], object], ...] = (
+    id,
+    _DTYPE,
+    Tensor.data_ptr,
+    Tensor.stride,
+    operator.attrgetter("shape"),
+)
 
 
 def in_place(name: str, whole: Tensor) -> Tensor:
