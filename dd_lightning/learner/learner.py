@@ -241,6 +241,8 @@ class Learner(Pacing):
         if self.has_left:
             return int(self._last_state["step"] + self._last_state["start_step"])
         self.start()
+        if self.shown_position is not None and not self.has_finished:
+            return self.shown_position()
         return self.read_position()
 
     @property
