@@ -92,7 +92,7 @@ class Bundle:
         return self.shape.numel() == ROW * len(self.widths)
 
     @cached_property
-    def _runs(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    def _runs(self) -> tuple[np.ndarray, ...]:
         """For `copy_runs`: the elements into the rows, zeros behind them, and the way back."""
         sizes = np.array(self.sizes)
         starts = sizes.cumsum() - sizes

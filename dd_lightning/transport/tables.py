@@ -25,7 +25,7 @@ from dd_lightning.algorithm.codecs import (
 from dd_lightning.algorithm.sums import Joined, as_tensor, large_empty
 from dd_lightning.protocol.messages import TensorPart
 
-RAW = NoCodec()
+RAW: Any = NoCodec()
 WIDE = ("float32", "float64")  # what a codec's `open` takes
 
 
@@ -68,7 +68,7 @@ class Table:
         self._readers: dict[Bundle, Callable[[np.ndarray], Any]] = {}
 
     def _takes_bundles(self, is_raw: bool, dtype: str) -> bool:
-        is_plain = is_raw or type(self.codec) is NoCodec
+        is_plain = is_raw or type(self.codec) is type(RAW)
         return is_plain or (takes_bundles(self.codec) and dtype in WIDE)
 
     def _num_bytes(self, part: TensorPart) -> int:
@@ -101,7 +101,7 @@ class Table:
         dtype = dtype_from_name(kind[1])
         if bundle.is_lone:
             read = codec.open if works_in_pieces(codec) and kind[1] in WIDE else codec.decode
-            return read(memoryview(data[self.bytes.spans(bundle)[0]]), bundle.shapes[0], dtype)
+            return read(data[self.bytes.spans(bundle)[0]].data, bundle.shapes[0], dtype)
         if bundle not in self._readers:
             if not (self._shares[kind] and self.is_of_one_kind(bundle)):
                 return None

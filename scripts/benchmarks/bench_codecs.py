@@ -11,7 +11,7 @@ from collections import defaultdict
 import torch
 
 from dd_lightning.algorithm.checks import CODECS, resolve
-from dd_lightning.algorithm.sums import Difference, pieces
+from dd_lightning.algorithm.sums import PIECE, Difference
 
 ELEMENTS = 1 << 24
 REPEATS = 15
@@ -29,7 +29,7 @@ def main() -> None:
         began = time.process_time()
         opened.write(Difference(before, after), error)
         encoded = time.process_time()
-        for index, pair in enumerate(zip(pieces(before), pieces(out), strict=True)):
+        for index, pair in enumerate(zip(before.split(PIECE), out.split(PIECE), strict=True)):
             opened.add(index, *pair)
         seconds[name].append((encoded - began, time.process_time() - encoded))
     medians = {name: torch.tensor(rows).median(0).values for name, rows in seconds.items()}
