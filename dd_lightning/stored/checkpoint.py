@@ -110,17 +110,14 @@ def load_checked(path: Path, *, with_tensors: bool = True) -> State:
     return contents
 
 
-def load_checkpoint(path: Path, *, with_tensors: bool = True) -> State:
+def load_checkpoint(path: Path) -> State:
     """Return a file's contents in today's format; those of a later format stay as they are.
 
     The tensors are mapped, so none is read. The caller checks that the file is sound.
-
-    Args:
-        with_tensors: False allows None in place of a tensor.
     """
-    from dd_lightning.stored.torch_files import load_mapped
+    import torch
 
-    contents: State = load_mapped(path, with_tensors=with_tensors)
+    contents: State = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
     if STATE_KEY in contents and contents[STATE_KEY].get("format", 1) < FORMAT:
         contents[STATE_KEY] = _migrate_state(contents[STATE_KEY], path)
     state = contents.get(STATE_KEY, {})

@@ -55,7 +55,7 @@ def read_core(checkpoint: Path) -> dict[str, Any]:
     try:
         if checkpoint.exists() and not is_sound(checkpoint, with_tensors=False):
             raise ValueError("a checksum does not match")
-        return dict(load_checkpoint(checkpoint, with_tensors=False)[STATE_KEY]["core"])
+        return dict(load_checkpoint(checkpoint)[STATE_KEY]["core"])
     except OSError:
         raise
     except Exception as error:  # of zipfile, of torch's reader, of whatever was in it
