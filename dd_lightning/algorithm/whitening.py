@@ -261,7 +261,8 @@ def _invert(factor: Tensor, multiply: Products) -> tuple[Tensor, Tensor]:
         inverse[..., columns, columns.stop :] = lower[..., products.BLOCK :, :].mT
         return _symmetric_square(lower)
 
-    return inverse, sum(multiply.each(solve, blocks(factor.shape[-1])))
+    first, *others = multiply.each(solve, blocks(factor.shape[-1]))
+    return inverse, sum(others, first)
 
 
 def _first_columns(factor: Tensor, multiply: Products) -> Tensor:

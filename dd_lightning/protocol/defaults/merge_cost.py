@@ -26,8 +26,9 @@ INT8_SPEED = (500e9, 120e9, 2.0)
 CONTRIBUTION_S = {"none": 0.65, "bf16": 0.55, "int8": 0.3}  # for each contribution, by codec
 FEW_BITS_S = 0.25  # the same under every other codec
 OUTER_STEP_S = 0.9  # once in a merge, with the new version's bytes
-TENSOR_S = 0.0017  # on one thread, for each tensor of at least `TENSOR_BYTES`
-TENSOR_BYTES = 1.3e5
+TENSOR_S = 0.0017  # on one thread, for each large tensor, and for each `BUNDLE_BYTES` of small ones
+BUNDLE_BYTES = 1e6
+SMALL_TENSOR_S = 2e-5  # for each tensor of a bundle
 LEAST_S = 0.001  # of any merge
 USUAL_TENSORS = 400  # of a model that is known only by its size
 
@@ -122,8 +123,9 @@ class MergeCost:
     @property
     def serial_s(self) -> float:
         """The seconds of work that threads do not share."""
-        tensors = min(self.tensors, 4 * self.elements / TENSOR_BYTES)
-        return self.slowdown * max(LEAST_S, TENSOR_S * tensors)
+        pieces = min(self.tensors, 4 * self.elements / BUNDLE_BYTES)
+        seconds = TENSOR_S * pieces + SMALL_TENSOR_S * (self.tensors - pieces)
+        return self.slowdown * max(LEAST_S, seconds)
 
     def seconds(self, contributions: int, strips: int) -> float:
         """Return how long a merge takes on the syncer's threads."""
