@@ -37,6 +37,11 @@ def migrate_row(row: Row, tape: Path, read_rows: ReadRows) -> Row:
     return row
 
 
+def donates_rates(header: Row) -> bool:
+    """Tell whether this log's joiners got a peer's learning rates that follow a metric."""
+    return bool(header.get("schema", 0) >= 8)
+
+
 @functools.lru_cache(maxsize=1)
 def _ledgers_of(tape: Path, _size: int, read_rows: ReadRows) -> dict[tuple[int, float], Row]:
     return ledgers_at_starts(read_rows(tape))

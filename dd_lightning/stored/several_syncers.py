@@ -22,7 +22,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from dd_lightning.checksums import is_sound
 from dd_lightning.errors import SettingError
@@ -35,7 +35,6 @@ from dd_lightning.stored.checkpoint import (
     part_files,
 )
 
-Key = TypeVar("Key")
 APART = 0.1  # parts whose tokens differ by this share, and by several rounds, have disagreed
 ROUNDS_APART = 3
 BY_FRAGMENT = ("versions", "contains", "lines", "line_tokens")
@@ -163,7 +162,7 @@ def are_of_one_step(parts: Sequence[SavedStep]) -> bool:
     return is_near and not any(part.is_mixed for part in parts)
 
 
-def common_checkpoint(
+def common_checkpoint[Key](
     histories: Sequence[Mapping[Key, SavedStep]], at_most: int | None = None
 ) -> list[Key] | None:
     """Return the key of each syncer's part of the newest common checkpoint, or None.
@@ -182,7 +181,7 @@ def common_checkpoint(
     return None
 
 
-def _up_to(history: Mapping[Key, SavedStep], step: int | None) -> dict[Key, SavedStep]:
+def _up_to[Key](history: Mapping[Key, SavedStep], step: int | None) -> dict[Key, SavedStep]:
     return {key: saved for key, saved in history.items() if step is None or saved.step <= step}
 
 
@@ -190,7 +189,7 @@ def _newest(history: Mapping[str, SavedStep], at_most: int | None) -> str:
     return next(iter(_up_to(history, at_most)), "")
 
 
-def _nearest(history: Mapping[Key, SavedStep], wanted: SavedStep) -> Key:
+def _nearest[Key](history: Mapping[Key, SavedStep], wanted: SavedStep) -> Key:
     def distance(key: Key) -> tuple[bool, bool, int]:
         saved = history[key]
         fits = are_of_one_step([wanted, saved])

@@ -19,6 +19,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.protocol.data.hands import Hand
 from dd_lightning.protocol.messages import Clock, RoundKey, Version
 from dd_lightning.records.tape import Event
+from dd_lightning.stored.event_log import donates_rates
 from dd_lightning.stored.settings import migrate_settings
 
 
@@ -92,7 +93,7 @@ class LifeScript:
     late: list[TapedContribution] = field(default_factory=list)  # whose round had closed
     saves: set[int] = field(default_factory=set)  # steps whose state a later life goes on from
     donates: set[int] = field(default_factory=set)  # steps whose inner state another learner got
-    donates_rates: bool = True  # that follow a metric; False in logs before format 8
+    donates_rates: bool = True  # learning rates that follow a metric
     donor: str | None = None  # incarnation whose inner state it began with
     last_step: int | None = None  # None: it did not finish
     told_to_finish_at: int | None = None  # step; None where it did all its steps
@@ -187,7 +188,7 @@ class Script:
         if not self.layout:
             raise CannotReplay("the event log has no layout: no learner had joined")
         for life in self.lives.values():
-            life.donates_rates = events[0].get("schema", 0) >= 8
+            life.donates_rates = donates_rates(events[0])
             life.applies.sort(key=lambda apply: (apply.step, apply.version))
             self._find_unheard_installs(life)
             self._mark_save(life)

@@ -38,7 +38,7 @@ class Choice:
         strips: into how many strips the widest matrix is cut; 0: nothing is whitened.
         tile: the most rows of a strip.
         int8_rows: strips of at least so many rows are multiplied in 8 bits; at 0, none are.
-        bf16: only event logs up to format 7 have this in its place.
+        bf16: the products are in bfloat16. No run chooses this, but a stored event log can say so.
     """
 
     strips: int
