@@ -8,7 +8,7 @@ AIM_PORT ?= 43800
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: demo test test-long test-slow test-all test-deep test-gpu test-newest test-stacks \
-	test-floors lint docs dashboard setup environment constraints clean
+	test-aim test-floors lint docs dashboard setup environment constraints clean
 .NOTPARALLEL:
 .DEFAULT_GOAL := setup
 
@@ -98,10 +98,19 @@ test-stacks:
 		'torch>=2.16' 'torchtitan==0.4.*' torchao bitsandbytes deepspeed 'lm-eval[hf]'
 	OMP_NUM_THREADS=1 $(STACKS)/bin/python -m pytest -rs tests/stacks
 
+# Aim has no build for a Python above 3.12, so its tests have an environment of their own.
+WITH_AIM ?= build/aim
+LOWEST_PYTHON ?= python3.12
+
+test-aim:
+	$(MAKE) install-dev VENV=$(WITH_AIM) PYTHON=$(LOWEST_PYTHON)
+	OMP_NUM_THREADS=1 $(WITH_AIM)/bin/python -m pytest -m aim
+
+# Aim allows no filelock 4, so that package gets no pin.
 constraints:
 	versions=$$($(NEWEST)/bin/python -m pip freeze --all --exclude-editable) && \
 	printf '# %s\n%s\n' 'The tested versions. To renew them: make test-newest constraints' \
-		"$$versions" | sed 's/+.*//' > constraints.txt
+		"$$versions" | sed 's/+.*//; /^filelock==/d' > constraints.txt
 
 # The quick tests of the library and the tasks at the lowest versions that they allow.
 FLOORS ?= build/floors
@@ -123,7 +132,7 @@ FLOORS_PYTEST := OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest \
 # The newest transformers would bring the package `kernels`, beside which version 5.0 loads no model.
 # Lightning's CLI calls a method that jsonargparse 5 has removed.
 $(FLOORS)/.installed: pyproject.toml
-	$(MAKE) environment VENV=$(FLOORS)
+	$(MAKE) environment VENV=$(FLOORS) PYTHON=$(LOWEST_PYTHON)
 	$(FLOORS_INSTALL) --editable '.[test,sweep]' transformers==5.0.0 \
 		'jsonargparse[signatures]<5' tensorboard
 	touch $@
@@ -161,8 +170,9 @@ install-%: environment
 	$(PIP_INSTALL) --editable '.[$*]'; \
 	echo "$$wanted" > $(VENV)/.installed-$*
 
-PYTHONS := $(if $(PYTHON),"$(PYTHON)",python3 python3.12 python3.11 python3.13 python3.14 python)
-FITS := import sys; assert (3, 11) <= sys.version_info < (3, 15)
+PYTHONS := $(if $(PYTHON),"$(PYTHON)",python$(file <.python-version) python3 \
+	python3.15 python3.13 python3.12 python)
+FITS := import sys; assert sys.version_info >= (3, 12)
 HAS_PIP = $(BIN)/python -m pip --version
 
 # Keep an environment that works, unless PYTHON names another version. Otherwise make a new one.
@@ -176,7 +186,7 @@ environment:
 	for python in $(PYTHONS) ""; do \
 		"$$python" -c '$(FITS); import ensurepip' 2>/dev/null && break; \
 	done; \
-	test -n "$$python" || refuse "Found no Python from 3.11 to 3.14 with its venv module among:" \
+	test -n "$$python" || refuse "Found no Python 3.12 or newer with its venv module among:" \
 		$(PYTHONS)". Install one (Debian, Ubuntu: python3.X-venv), or give make PYTHON=ITS_PATH."; \
 	test $(VENV) = .venv -o -f $(VENV)/pyvenv.cfg -o -z "$$(ls -A $(VENV) 2>/dev/null)" || \
 		refuse "$(VENV) holds something other than a virtual environment: name another folder."; \

@@ -30,6 +30,8 @@ def how_to_install(module: str) -> str | None:
     """Return a sentence on how to install a missing module, or None if no extra provides it."""
     if module == "aim" and sys.version_info >= (3, 13):
         return "Aim has no build for Python 3.13 or newer; use Python 3.12, or logger=tensorboard."
+    if module == "ray" and sys.version_info >= (3, 15):
+        return "Ray has no build for Python 3.15 or newer; use Python 3.14, or another launcher."
     for extra, modules in EXTRAS.items():
         if module in modules.split():
             return f"the package {module} is missing; do: pip install 'dd-lightning[{extra}]'"

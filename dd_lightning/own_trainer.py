@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def own_trainer(
+def own_trainer[T](
     trainer_class: Callable[..., T], callbacks: Sequence[Any] = (), **options: Any
 ) -> T:
     """Return a Trainer that has exactly these callbacks, and neither logs nor saves by itself.

@@ -86,6 +86,11 @@ def pytest_collection_modifyitems(config, items) -> None:
         items[:] = [one for one in items if suites.suite_of(one) == suite]
 
 
+def pytest_runtest_setup(item) -> None:
+    if item.get_closest_marker("aim") and sys.version_info >= (3, 13):
+        pytest.skip("Aim has no build for this Python; make test-aim runs this test")
+
+
 def pytest_configure() -> None:
     """Parse each packaged YAML file once: tests compose hundreds of configurations from them."""
     Plugins.instance()  # registers the sources

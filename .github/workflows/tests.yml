@@ -18,10 +18,11 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {targets: demo test, python: "3.11"}
+          - {targets: demo test, python: "3.15"}
           - {targets: demo test, python: "3.14"}
-          - {targets: lint docs, python: "3.11"}
-          - {targets: test-long, python: "3.11"}
+          - {targets: test-aim, python: "3.12"}
+          - {targets: lint docs, python: "3.14"}
+          - {targets: test-long, python: "3.14"}
     steps:
       - uses: actions/checkout@v5
         with:

@@ -15,10 +15,10 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {targets: test-all, python: "3.11"}
-          - {targets: test-deep, python: "3.11"}
-          - {targets: test-floors, python: "3.11"}
-          - {targets: test-newest, python: "3.12"}
+          - {targets: test-all, python: "3.14"}
+          - {targets: test-deep, python: "3.14"}
+          - {targets: test-floors, python: "3.12"}
+          - {targets: test-newest, python: "3.14"}
     steps:
       - uses: actions/checkout@v5
         with:

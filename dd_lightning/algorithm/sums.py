@@ -16,7 +16,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -34,8 +34,6 @@ _spare: deque[np.ndarray] = deque(maxlen=3)  # large memory that nobody uses
 MADV_WIPEONFORK = 18  # Linux's; Python's mmap has no name for it
 _kept_from_forks = threading.Event()
 _of_thread = threading.local()
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 
 class Joined:
@@ -142,14 +140,16 @@ def scratch(use: str, rows: int, numel: int, dtype: torch.dtype = torch.float32)
     return held[use, dtype].as_strided((rows, numel), (numel, 1))
 
 
-def each_piece(numel: int, work: Callable[[int], _Result], threads: int = 1) -> Iterator[_Result]:
+def each_piece[Result](
+    numel: int, work: Callable[[int], Result], threads: int = 1
+) -> Iterator[Result]:
     """Results of `work(index)` for the pieces of a tensor, in order, as soon as they are done."""
     return in_threads(work, range(-(-numel // PIECE)), threads)
 
 
-def in_threads(
-    work: Callable[[_Item], _Result], items: Sequence[_Item], threads: int
-) -> Iterator[_Result]:
+def in_threads[Item, Result](
+    work: Callable[[Item], Result], items: Sequence[Item], threads: int
+) -> Iterator[Result]:
     """Yield the results of `work` for the items in order, computed by so many threads."""
     if threads == 1 or len(items) < 2:
         yield from map(work, items)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import IntEnum
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 import torch
@@ -86,9 +86,6 @@ def _integers(numbers: Sequence[int]) -> Tensor:
     return torch.tensor(numbers, dtype=torch.int64, device="cpu")
 
 
-T = TypeVar("T")
-
-
 _BEFORE_JOINING: weakref.WeakKeyDictionary[Any, Group] = weakref.WeakKeyDictionary()  # by world
 
 
@@ -98,7 +95,7 @@ def own_rank() -> tuple[int, int]:
     return (dist.get_rank(), dist.get_world_size()) if has_ranks else (0, 1)
 
 
-def of_rank_zero(compute: Callable[[], T], kind: type[T]) -> T:
+def of_rank_zero[T](compute: Callable[[], T], kind: type[T]) -> T:
     """What rank 0 computes or raises, on all ranks. For the time before a learner has its Group.
 
     `compute` makes no collective. It may wait for longer than the process group's timeout, as for
@@ -226,7 +223,7 @@ class Group:
             self.receive(torch.frombuffer(found[rank], dtype=torch.uint8), rank)
         return found
 
-    def shared(self, compute: Callable[[], T], kind: type[T]) -> T:
+    def shared[T](self, compute: Callable[[], T], kind: type[T]) -> T:
         """What rank 0 computes or raises, on all ranks; each calls it at the same point."""
         if self.leads:
             with self.section(lambda: (0, 0)):

@@ -12,7 +12,6 @@ import math
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 import msgspec
 
@@ -30,7 +29,6 @@ from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import TensorInfo
 from dd_lightning.protocol.saving.checkpoint_interval import DISK_RATE
 
-Row = TypeVar("Row")
 LEAST_RATE = 50e6 / 8  # bytes a second, that a link is expected to have for the first values
 THINNEST_RATE = 2e6 / 8  # bytes a second, below which a learner gives up on its first weights
 SMALL_MODEL = 16_000_000  # elements that take 10 s at `LEAST_RATE`: a joiner simply waits for them
@@ -62,7 +60,7 @@ def fragments_of(part: tuple[int, int], fragments: int) -> range:
     return range(index, fragments, count)
 
 
-def interleaved(parts: Sequence[Sequence[Row]]) -> list[Row]:
+def interleaved[Row](parts: Sequence[Sequence[Row]]) -> list[Row]:
     """Return a table by fragment, given each syncer's table of the fragments that it stores."""
     longest = max(map(len, parts))
     return [part[index] for index in range(longest) for part in parts if index < len(part)]

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
-Row = TypeVar("Row", bound=tuple[Any, ...])
-Value = TypeVar("Value")
-Rows = TypeVar("Rows", bound=list[Any])
 Clock = Callable[[float], float]  # converts a time of the event log
 
 MOST_ROWS = 2048  # of a curve of the whole run
@@ -27,7 +24,7 @@ RULES: dict[str, Callable[[Any, Any, int], Any]] = {
 }
 
 
-class Downsampled(list[Row]):
+class Downsampled[Row: tuple[Any, ...]](list[Row]):
     """A curve of at most `most` rows of numbers, which cover all that were added evenly.
 
     Up to that number it holds every row. Whenever it is full, its resolution is halved.
@@ -61,14 +58,14 @@ class Downsampled(list[Row]):
 Curve = Downsampled[tuple[float, float]]  # time and value
 
 
-def retimed(rows: Rows, clock: Clock, columns: int = 1) -> Rows:
+def retimed[Rows: list[Any]](rows: Rows, clock: Clock, columns: int = 1) -> Rows:
     """Return a copy of a curve whose first `columns`, which are times, follow another clock."""
     result = copy.copy(rows)
     result[:] = [(*map(clock, row[:columns]), *row[columns:]) for row in rows]
     return result
 
 
-def retimed_each(curves: dict[str, Rows], clock: Clock) -> dict[str, Rows]:
+def retimed_each[Rows: list[Any]](curves: dict[str, Rows], clock: Clock) -> dict[str, Rows]:
     """Return `retimed` of each learner's curve. A defaultdict stays one."""
     result = copy.copy(curves)
     for learner, rows in curves.items():
@@ -76,6 +73,6 @@ def retimed_each(curves: dict[str, Rows], clock: Clock) -> dict[str, Rows]:
     return result
 
 
-def drop_oldest(items: dict[Any, Value], keep: int) -> list[Value]:
+def drop_oldest[Value](items: dict[Any, Value], keep: int) -> list[Value]:
     """Remove all but the `keep` entries that were inserted last, and return the removed values."""
     return [items.pop(next(iter(items))) for _ in range(len(items) - keep)]

@@ -12,7 +12,7 @@ import zlib
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from dd_lightning.files import write_atomically
 from dd_lightning.records.bounded import Downsampled
@@ -20,7 +20,6 @@ from dd_lightning.records.tape import Event, parse_event, without_secrets
 from dd_lightning.records.tape_parts import read_lines
 from dd_lightning.version import __version__
 
-State = TypeVar("State")
 LEAST_SAVED_BYTES = 1 << 20  # so much of a tape is read again in no time
 _CONTAINERS: dict[str, Any] = {
     kind.__name__: kind for kind in (list, tuple, set, dict, Counter, float)
@@ -28,7 +27,7 @@ _CONTAINERS: dict[str, Any] = {
 _CLASSES: dict[str, Any] = {}
 
 
-def savable(kind: type[State]) -> type[State]:
+def savable[State](kind: type[State]) -> type[State]:
     """Allow a class in a saved state. It is a named tuple, or needs no arguments."""
     _CLASSES[kind.__name__] = kind
     return kind
@@ -43,7 +42,7 @@ class Position(NamedTuple):
     last_crc: int = 0
 
 
-class Follower(Generic[State]):
+class Follower[State]:
     """Holds a `state` and the position in `tape` up to which the caller has updated it."""
 
     def __init__(self, tape: Path, file: Path, state: State) -> None:

@@ -10,14 +10,13 @@ import math
 import warnings
 from collections.abc import Iterable, Mapping
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 import msgspec
 
 from dd_lightning.errors import SettingError
 from dd_lightning.settings.fields import FINITE, fields_of, is_struct
 
-T = TypeVar("T", bound=msgspec.Struct)
 NOUNS = {
     bool: "true or false",
     dict: "a mapping",
@@ -31,7 +30,7 @@ NOUNS = {
 BOUNDS = {"ge": ">=", "gt": ">", "le": "<=", "lt": "<"}
 
 
-def read_struct(kind: type[T], values: Any, prefix: str = "") -> T:
+def read_struct[T: msgspec.Struct](kind: type[T], values: Any, prefix: str = "") -> T:
     """Return a struct of settings from a plain mapping; None is an empty one.
 
     A struct whose settings are written in another shape than its fields has a class method

@@ -10,16 +10,14 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from dd_lightning.host.waiting import POLL_S
 from dd_lightning.supervision.processes import Process
 from dd_lightning.supervision.restarts import RESTART, Decision
 
-ProcessT = TypeVar("ProcessT", bound=Process)
 
-
-class Job(ABC, Generic[ProcessT]):
+class Job[ProcessT: Process](ABC):
     """Something that is to keep running. For each start the supervisor calls these in order."""
 
     name: str
@@ -28,7 +26,7 @@ class Job(ABC, Generic[ProcessT]):
     def start(self) -> ProcessT:
         """Start a process."""
 
-    def watch(self, process: ProcessT) -> None:
+    def watch(self, process: ProcessT) -> None:  # noqa: B027 - a job need not
         """Look after the running process. This is called at every poll."""
 
     def end(self, process: ProcessT) -> None:

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import msgspec
 import xxhash
@@ -62,7 +62,6 @@ from dd_lightning.syncer.mirror_seal import code_in, seal
 from dd_lightning.syncer.mirror_store import Store, blocks_of
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 FILES = "files"
 COPIES = "copies"
 STARTS = "starts"
@@ -104,7 +103,9 @@ class Mirrored:
     error: Exception | None = None
 
 
-def within(timeout_s: float, work: Callable[[], T], progress: Callable[[], int] = lambda: 0) -> T:
+def within[T](
+    timeout_s: float, work: Callable[[], T], progress: Callable[[], int] = lambda: 0
+) -> T:
     """Run `work` in a daemon thread and return its result, so that a hung store can time out.
 
     Raises:
@@ -516,7 +517,7 @@ class Mirror:
         """List the names in a folder that the mirror has written, ignoring all others."""
         return {name for name in self._store.names(folder) if re.fullmatch(_NAMES[folder], name)}
 
-    def _read_all(
+    def _read_all[T](
         self, folder: str, kind: type[T], known: dict[str, T] | None = None
     ) -> dict[str, T]:
         """Read a folder's records by name, newest first, skipping half-written and removed ones."""

@@ -1,7 +1,7 @@
 # In a checkout of this repository: docker build -t dd-lightning -f docs/deploy/Dockerfile .
 # For the syncer, which needs no GPU, a smaller one: add --build-arg TORCH_INDEX=URL, with the
 # --index-url that pytorch.org shows for "CPU".
-FROM python:3.12-slim
+FROM python:3.14-slim
 
 # Triton, which torch uses on a GPU, needs a C compiler. NCCL needs the verbs library and its
 # providers for InfiniBand and RoCE, and silently takes TCP without them.

@@ -14,10 +14,10 @@ workdir: .  # all of it is uploaded: keep keys elsewhere
 file_mounts:
   /checkpoints: {name: "my-dd-${SITE}", store: s3, mode: MOUNT_CACHED}
   ~/wheels: ./wheels  # from `pip wheel`, see README.md
-setup: |  # the machine's own Python may be older than 3.11
+setup: |  # the machine's own Python may be older than 3.12
   set -e
   pip install uv
-  uv venv --clear --python 3.12 ~/venv  # every `sky launch` runs this again
+  uv venv --clear --python 3.14 ~/venv  # every `sky launch` runs this again
   source ~/venv/bin/activate
   uv pip install "$(ls -t ~/wheels/dd_lightning-*.whl | head -n 1)[kit]"  # and what your project needs
 run: |

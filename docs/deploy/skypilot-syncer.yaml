@@ -9,10 +9,10 @@ resources:
   ports: [29400]
 file_mounts:
   ~/wheels: ./wheels  # from `pip wheel`, see README.md
-setup: |  # the machine's own Python may be older than 3.11
+setup: |  # the machine's own Python may be older than 3.12
   set -e
   pip install uv
-  uv venv --clear --python 3.12 ~/venv  # every `sky launch` runs this again
+  uv venv --clear --python 3.14 ~/venv  # every `sky launch` runs this again
   source ~/venv/bin/activate
   uv pip install "$(ls -t ~/wheels/dd_lightning-*.whl | head -n 1)[kit]" s3fs
 run: |

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from errno import EDQUOT, ENOSPC
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import fsspec
 import tenacity
@@ -36,7 +36,6 @@ from .progress import ProgressLog
 from .refusals import remedy
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 SETTING = "task.data.path"
 PIPE = "pipe:"  # as in webdataset: the output of a shell command
 HUB = "hf://"
@@ -119,7 +118,9 @@ def path_on_disk(url: str) -> Path | None:
     return Path(path) if isinstance(system, LocalFileSystem) else None
 
 
-def retried(url: str, work: Callable[[], T], only: Callable[[Exception], bool] | None = None) -> T:
+def retried[T](
+    url: str, work: Callable[[], T], only: Callable[[Exception], bool] | None = None
+) -> T:
     """The result of `work`, which is tried again while the failure may pass.
 
     Args:
@@ -176,7 +177,7 @@ def _refuse_if_final(url: str, error: Exception) -> None:
         ) from error
 
 
-def from_store(url: str, work: Callable[[Any, str], T]) -> T:
+def from_store[T](url: str, work: Callable[[Any, str], T]) -> T:
     """The result of `work(file system, path)`, bounded in time and retried. Raises as `retried`.
 
     The work may be a listing of many pages, of which fsspec tells nothing before the last. So it
@@ -199,7 +200,7 @@ def from_store(url: str, work: Callable[[Any, str], T]) -> T:
     return retried(url, attempt)
 
 
-def _ask_store(url: str, work: Callable[[Any, str], T]) -> T:
+def _ask_store[T](url: str, work: Callable[[Any, str], T]) -> T:
     """As `from_store`, for work that is a single request."""
     system, path = file_system(url)
     return retried(url, lambda: _bounded(lambda progress: work(system, path)))
@@ -431,7 +432,7 @@ def _given_up(url: str, tries: int, failure: str) -> FetchError:
     )
 
 
-def _bounded(work: Callable[[Progress], T], is_alive: Callable[[], bool] = lambda: False) -> T:
+def _bounded[T](work: Callable[[Progress], T], is_alive: Callable[[], bool] = lambda: False) -> T:
     """The result of `work`, from a thread of its own, since not every file system bounds its waits.
     A thread that stalls is left behind and ends with its next byte, unless `is_alive` says to
     wait on."""

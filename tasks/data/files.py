@@ -16,7 +16,6 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import unquote
 
 from braceexpand import braceexpand
@@ -45,7 +44,6 @@ MAX_NAMES = 1_000_000  # of a brace list
 MAX_HTTP_DEPTH = 8  # a server may link a folder into itself
 PARALLEL_REQUESTS = 16
 MAX_ASKED = 32  # of more files than this, a server is not asked for each one's size
-T = TypeVar("T")
 _JUNK = re.compile(r"(^|/)(\.|__MACOSX/)")
 _SHARD = re.compile(r"((?!file:|local:)\w+://[^*?\[]+)/([^/*?\[]+\.[a-zA-Z]\w*)")
 _PROSE = (".txt", ".md")
@@ -155,7 +153,7 @@ def with_sizes(files: Sequence[File]) -> list[File]:
     return [replace(file, size=sizes[file.url]) if file.url in sizes else file for file in files]
 
 
-def spread(items: Sequence[T], count: int) -> list[T]:
+def spread[T](items: Sequence[T], count: int) -> list[T]:
     """Return at most `count` items, evenly spaced from the first to the last."""
     if len(items) <= count:
         return list(items)

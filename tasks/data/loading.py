@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from dd_lightning.errors import SettingError
 
 from .split import ALPHA, Split
 
 HALVES = ("all", "tune", "report")  # of the validation samples: all, or every second one
-T = TypeVar("T")
 
 
-def read_settings(kind: type[T], settings: Mapping[str, Any]) -> T:
+def read_settings[T](kind: type[T], settings: Mapping[str, Any]) -> T:
     """The data set that `task.data` describes; what else stands there is checked too.
 
     Args:

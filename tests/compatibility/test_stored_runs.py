@@ -54,8 +54,7 @@ since_0_2, since_0_3, since_0_4, since_0_5, since_0_6, since_0_7, since_0_9 = (
 
 def unpack(file, folder):
     with tarfile.open(file) as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
-        archive.extractall(folder)
+        archive.extractall(folder, filter="tar")
 
 
 @pytest.fixture(params=having("kit"))

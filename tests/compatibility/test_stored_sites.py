@@ -17,8 +17,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(400
 
 
 @since_0_3
+@pytest.mark.aim
 def test_two_sites_resume_with_their_old_files_and_aims_run_goes_on(release, tmp_path):  # noqa: F811
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     sites = ("tokyo", "paris")
     with commands() as run:
         home = run(tmp_path, "dd-lightning", *release["commands"]["sites"], "launcher.resume=last")

@@ -29,8 +29,8 @@ def first_page(*arguments):
     return next(iter(aim_pages(*arguments).values()))
 
 
+@pytest.mark.aim
 def test_without_a_repository_it_says_how_to_get_one(tmp_path: Path) -> None:
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     command = [sys.executable, str(SCRIPT), "--repo", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == 2 and done.stdout == ""
@@ -38,8 +38,8 @@ def test_without_a_repository_it_says_how_to_get_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.aim
 def test_it_serves_the_runs_and_ctrl_c_leaves_no_process_behind(tmp_path: Path) -> None:
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     settings = check_loggers({"aim": {"repo": str(tmp_path)}})
     for name in ("older", "newest"):
         (folder := tmp_path / name).mkdir()

@@ -22,8 +22,8 @@ from tests.fleet_tapes import fleet_tape
 from tests.records.test_running_summary import append
 from tests.simulated_runs import TINY, simulate
 
-pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
-pytestmark = [pytest.mark.integration, pytest.mark.virtual]
+pytest.importorskip("aim", reason="Aim has no build for Python 3.13 or newer")
+pytestmark = [pytest.mark.integration, pytest.mark.virtual, pytest.mark.aim]
 END_S = 60.0  # to write what is queued, on a machine that does much else
 # One run, until it is told to end or killed
 WRITE = """

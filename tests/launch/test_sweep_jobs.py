@@ -115,8 +115,8 @@ def test_ctrl_c_during_the_report_ends_the_sweep_and_points_change_nothing(
     assert points[0]["loss"] > points[1]["loss"] > read_evaluations(dense)[-1]["loss"]
 
 
+@pytest.mark.aim
 def test_an_unfinished_run_is_archived_in_aim(tmp_path):
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     loggers = check_loggers({"aim": {"repo": str(tmp_path), "name": "cut short"}})
     close_logs(follow_tape(loggers, "run", tmp_path, {}, 0.0), 60.0)
     archive_aim_run(tmp_path, loggers)

@@ -136,8 +136,8 @@ def world(tmp_path, debian):
         yield World(tmp_path, debian, close)
 
 
+@pytest.mark.aim
 def test_one_command_trains_at_three_sites_through_cuts_and_a_kill(world, tmp_path):
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     from transformers import AutoModelForImageTextToText, AutoProcessor
 
     run = world.disks / "home" / "run"

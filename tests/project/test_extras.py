@@ -87,4 +87,5 @@ def test_aim_is_not_advised_where_it_cannot_be_installed(monkeypatch):
 def test_the_version(capsys):
     assert cli.main(["--version"]) == 0
     version = capsys.readouterr().out.split()[1]
-    assert f"\n## {version}" in (ROOT / "CHANGELOG.md").read_text()
+    heading = "Unreleased" if ".dev" in version else version
+    assert f"\n## {heading}" in (ROOT / "CHANGELOG.md").read_text()

@@ -26,9 +26,9 @@ esac"""
 class Clone:
     def __init__(self, folder):
         self.folder = folder
-        for name in ("Makefile", "pyproject.toml", "constraints.txt"):
+        for name in ("Makefile", "pyproject.toml", "constraints.txt", ".python-version"):
             shutil.copy(ROOT / name, folder)
-        for name in ("python", "python3", "python3.11", "python3.12", "python3.14"):
+        for name in ("python", "python3", "python3.12", "python3.14", "python3.15"):
             self.program(f"bin/{name}", "exit 1")
         self.program("bin/python3.13", FIT.format("3.13"))
 
@@ -66,6 +66,12 @@ def test_extras_are_installed_once_and_again_when_the_versions_change(clone):
     assert len(clone.installs) == 3
 
 
+def test_the_python_that_the_project_names_is_preferred(clone):
+    for name, version in (("python3", "3.15"), ("python3.14", "3.14")):
+        clone.program(f"bin/{name}", FIT.format(version))
+    assert "with Python 3.14" in clone.make("install-kit")
+
+
 def test_a_failed_install_is_repeated(clone):
     (clone.folder / "offline").touch()
     clone.make("install-kit", fails=True)
@@ -85,7 +91,7 @@ def test_a_broken_environment_or_one_of_another_python_is_replaced(clone):
 
 def test_a_refusal_is_one_line_and_deletes_nothing(clone):
     clone.make("install-kit")
-    assert "from 3.11 to 3.14" in clone.make("demo", "PYTHON=python3", fails=True)
+    assert "Python 3.12 or newer" in clone.make("demo", "PYTHON=python3", fails=True)
     assert "name another folder" in clone.make("demo", "VENV=bin", fails=True)
     assert clone.make("install-kit") == ""
     clone.program("bin/uname", "echo Darwin")
@@ -115,16 +121,15 @@ def test_each_requirement_has_a_tested_version_that_it_allows():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     for group in (project["dependencies"], *project["optional-dependencies"].values()):
         for one in map(Requirement, group):
-            assert (
-                one.name == "dd-lightning" or tested[canonicalize_name(one.name)] in one.specifier
-            )
+            if one.name not in ("dd-lightning", "aim"):  # the tested Python cannot install Aim
+                assert tested[canonicalize_name(one.name)] in one.specifier
 
 
-def test_each_installed_tested_version_allows_the_python_of_debian_12():
+def test_each_installed_tested_version_allows_the_lowest_python():
     """With a pin that needs a later Python, pip searches for many minutes before it fails."""
     pins = (line.split("==") for line in (ROOT / "constraints.txt").read_text().splitlines()[1:])
     tested = {(canonicalize_name(name), version) for name, version in pins}
     for one in (installed.metadata for installed in distributions()):
         if (canonicalize_name(one["Name"]), one["Version"]) in tested:
             needed = SpecifierSet(one.get("Requires-Python", ""))
-            assert "3.11.2" in needed, f"pin an older {one['Name']} in constraints.txt"
+            assert "3.12.1" in needed, f"pin an older {one['Name']} in constraints.txt"

@@ -91,8 +91,8 @@ def test_two_regions(outputs_of):
 
 
 @pytest.mark.virtual
+@pytest.mark.aim
 def test_sweep(outputs_of):
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     assert not warnings_in(outputs_of("sweep"))
 
 

@@ -40,8 +40,7 @@ def test_a_damaged_config_of_a_run_is_named(tmp_path):
 @pytest.mark.parametrize("release", ["d407673", "519c8c0"])
 def test_commands_that_read_change_nothing(tmp_path, release):
     with tarfile.open(RELEASES / f"{release}.shards.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
-        archive.extractall(tmp_path)
+        archive.extractall(tmp_path, filter="tar")
     run = tmp_path / "shards"
     before = contents(run)
     export = ["export", str(run), "--format", "state_dict", "--out", str(tmp_path / "model.pt")]

@@ -202,8 +202,8 @@ def test_simulated_settings_that_act_are_taken_in_silence():
     ("experiment", "given", "shown"),
     [("demo", "null", "demo"), ("demo", "mine", "mine"), (None, "null", None)],
 )
+@pytest.mark.aim
 def test_aim_groups_runs_by_the_launched_experiment_unless_told_otherwise(experiment, given, shown):
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     values = resolved("logger=[csv,aim]", f"logger.aim.experiment={given}")
     settings = check_settings(name_aim_experiment(values, experiment))
     assert settings.loggers == {"aim": {"repo": ".", "experiment": shown, "name": None}}

@@ -173,8 +173,8 @@ def test_a_missing_package_names_its_extra(name: str, monkeypatch: pytest.Monkey
         check_loggers({name: {}})
 
 
+@pytest.mark.aim
 def test_settings_of_loggers_are_checked_and_completed() -> None:
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     assert check_loggers({"aim": {"repo": "/r"}}) == {
         "aim": {"repo": "/r", "experiment": None, "name": None}
     }

@@ -3,7 +3,7 @@ description: Install Python, and make room for PyTorch's CUDA libraries.
 inputs:
   python:
     description: Python's version
-    default: "3.11"
+    default: "3.14"
 runs:
   using: composite
   steps:

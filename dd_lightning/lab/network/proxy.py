@@ -109,8 +109,7 @@ class Side(asyncio.BufferedProtocol):
         self._transport = transport
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         transport.set_write_buffer_limits(high=MAX_CHUNK_BYTES)
-        # Debian 12's Python 3.11.2 ignores a pause made here. This call still precedes any read.
-        asyncio.get_running_loop().call_soon(self._adjust_reading)
+        asyncio.get_running_loop().call_soon(self._adjust_reading)  # this precedes any read
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._buffer[: min(len(self._buffer), self.flow.room())]

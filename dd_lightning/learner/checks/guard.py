@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 _failed: set[str] = set()  # the subjects that the log has named
 
 
-def guarded(subject: str, default: T, look: Callable[..., T], *arguments: Any) -> T:
+def guarded[T](subject: str, default: T, look: Callable[..., T], *arguments: Any) -> T:
     """Return `look(*arguments)`. If that raises, log it once for the subject and return `default`.
 
     `look` must make no collective call, since it may fail on one rank only.

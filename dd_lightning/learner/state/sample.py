@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -12,7 +11,6 @@ from dd_lightning.learner.shards import local_part
 from dd_lightning.transport.extra import as_real
 
 SAMPLE = 32  # elements
-T = TypeVar("T")
 
 
 def sample_of(tensor: Tensor, count: int = SAMPLE) -> Tensor:
@@ -39,6 +37,6 @@ def rounded_sample(tensor: Tensor) -> Tensor:
     return sample_of(tensor).to("cpu", torch.bfloat16, copy=True).nan_to_num()
 
 
-def spread(items: Sequence[T], count: int) -> Sequence[T]:
+def spread[T](items: Sequence[T], count: int) -> Sequence[T]:
     """Return at most `count` of the items, evenly spaced."""
     return items[:: -(-len(items) // count) or 1]

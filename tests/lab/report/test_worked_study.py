@@ -42,8 +42,8 @@ def python(tmp_path):
 
 
 @pytest.mark.timeout(1200)
+@pytest.mark.aim
 def test_the_latency_study_runs_as_printed(python, tmp_path):
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     launch, report, dashboard = arguments_of(PAGE, "dd-lightning")[4:7]
     python("-m", "dd_lightning.cli", *launch)
     said = python("-m", "dd_lightning.cli", *report)
@@ -59,8 +59,8 @@ def test_the_latency_study_runs_as_printed(python, tmp_path):
 
 
 @pytest.mark.timeout(1200)
+@pytest.mark.aim
 def test_the_worked_study_runs_as_printed(python, tmp_path):
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
 
     def call(words):
         return python("-m", "dd_lightning.cli", *words)

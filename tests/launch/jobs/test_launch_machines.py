@@ -88,8 +88,8 @@ def test_a_network_disk_is_known_by_its_innermost_mount(tmp_path, monkeypatch):
     assert found == [False, True, False, False]
 
 
+@pytest.mark.aim
 def test_aim_s_repository_is_not_put_on_a_cluster_s_disk_by_default():
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     with pytest.warns(UserWarning, match="Aim is left out.*logger.aim.repo"):
         assert check_settings(resolved("launcher=slurm", "logger=aim")).loggers == {}
     given = resolved("launcher=slurm", "logger=aim", "logger.aim.repo=/scratch/aim")

@@ -71,8 +71,8 @@ def checks_login(client):
     return is_right
 
 
+@pytest.mark.aim
 def test_a_run_at_sites_with_loggers_and_a_mirror(tmp_path, url):
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     out, port = tmp_path / "out", free_pair("127.0.0.1")
     ssh = put(tmp_path / "ssh", f"mkdir -p {out}/lima; cd {out}/lima; HOME=$PWD exec bash -s")
     setup = f"set -x\nexport PATH={BIN}:$PATH ANY=setup{PLANTED}\necho $HF_TOKEN"
@@ -96,8 +96,8 @@ def test_a_run_at_sites_with_loggers_and_a_mirror(tmp_path, url):
 
 
 @pytest.mark.parametrize("flags", [(), ("-m", "seed=1,2")])
+@pytest.mark.aim
 def test_a_launch_that_fails(tmp_path, url, flags):
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     out = tmp_path / "out"
     settings = (f"task.data.train='{url('missing')}'", f"+launcher.setup='true {PLANTED}'")
     with commands() as start:
@@ -106,8 +106,8 @@ def test_a_launch_that_fails(tmp_path, url, flags):
     assert leaks(out) == []
 
 
+@pytest.mark.aim
 def test_a_study_of_a_script_with_secret_arguments_and_a_mirror_with_a_login(tmp_path):
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     out, script = tmp_path / "out", put(tmp_path / "train.py", SCRIPT)
     settings = (
         *("-m", "hydra.sweep.dir=sweep", "task=script", f"task.script={script}", "learners=1"),
