@@ -60,7 +60,7 @@ spec:
                     {httpGet: {path: /healthz, port: metrics}, failureThreshold: 2160}
                   livenessProbe:  # ten minutes: the report is made after the syncer has ended
                     {httpGet: {path: /healthz, port: metrics}, timeoutSeconds: 10, failureThreshold: 60}
-                  resources: {requests: {cpu: "9", memory: 24Gi}}  # for a billion parameters
+                  resources: {requests: {cpu: "7", memory: 24Gi}}  # for a billion parameters
                   volumeMounts:
                     - {name: run, mountPath: /run/dd, subPath: run}
               volumes:

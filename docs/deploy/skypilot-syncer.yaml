@@ -3,7 +3,7 @@
 name: dd-syncer
 resources:
   infra: aws/eu-west-1
-  cpus: 9+  # these three are for a billion parameters; `dd-lightning estimate` gives yours
+  cpus: 7+  # these three are for a billion parameters; `dd-lightning estimate` gives yours
   memory: 24+
   disk_size: 256  # GB: the checkpoints, and 100 for the system and the records
   ports: [29400]

@@ -96,8 +96,8 @@ def test_a_job_asks_for_what_the_model_needs_unless_the_user_says():
     assert asked() == asked(parameters=1e6) == {"cpus_per_task": 2}
     assert "launcher.parameters=" in about_syncer_job(check_settings(values))
     # The README's 20 GB for the syncer and 12 GB for the evaluator are 30 GiB.
-    assert asked(parameters=1e9) == {"cpus_per_task": 9, "mem": "30G"}
-    for own in ({"cpus_per_task": 4, "mem": "9G"}, {"mem_per_cpu": "4G"}, {"mem": None}):
+    assert asked(parameters=1e9) == {"cpus_per_task": 4, "mem": "30G"}
+    for own in ({"cpus_per_task": 6, "mem": "9G"}, {"mem_per_cpu": "4G"}, {"mem": None}):
         assert asked(parameters=1e9, syncer=own) == own
     values = resolved("launcher=ray", "merge_threads=3")
     assert asked(parameters=1e9) == {"num_cpus": 4, "memory": pytest.approx(20e9 + 12e9, rel=0.02)}
