@@ -4,6 +4,7 @@ and the scripts' parts are tested by name, as `bench_overhead`."""
 from __future__ import annotations
 
 import gc
+import multiprocessing
 import os
 import pickle
 import signal
@@ -25,6 +26,8 @@ quick_imports.install()
 os.environ["PYTHONPATH"] = quick_imports.python_path()
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts a job in the background
     signal.signal(signal.SIGINT, signal.default_int_handler)
+# From Python 3.14 on, a loader's workers come from a fork server. Each would import these anew.
+multiprocessing.set_forkserver_preload(["pytest", "lightning.pytorch"])
 for folder in ("benchmarks", "studies", ""):
     sys.path.append(str(Path(__file__).parents[1] / "scripts" / folder))
 STATE = tempfile.TemporaryDirectory(prefix="dd-tests-")  # for the user's key, instead of the home

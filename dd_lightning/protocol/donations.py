@@ -15,7 +15,6 @@ read from an optimizer and put into one is in `learner/inner_state.py`.
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -376,7 +375,7 @@ class Donations(SyncerPlugin):
     def __init__(self) -> None:
         self.receivers: dict[str, Receiver] = {}
         self._given: dict[str, tuple[int, int]] = {}  # learner: how often, its last transfer
-        self._numbers = itertools.count(1)
+        self._last_number = 0
         self.handlers = {
             Inner: self._describe,
             StateChunk: self._relay,
@@ -536,7 +535,8 @@ class Donations(SyncerPlugin):
             self._give_up(waiting, TAKES_LONG)
         elif free:
             chosen = min(free, key=lambda m: (*self._given.get(m.learner, (0, 0)), m.learner))
-            number = next(self._numbers)
+            self._last_number += 1
+            number = self._last_number
             count = self._given.get(chosen.learner, (0, 0))[0]
             self._given[chosen.learner] = (count + 1, number)
             waiting.transfer = Transfer(

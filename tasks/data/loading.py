@@ -1,4 +1,4 @@
-"""The settings of a task's data, checked before torch is there."""
+"""The settings of a task's data and its loader, checked before torch is there."""
 
 from __future__ import annotations
 
@@ -11,6 +11,15 @@ from dd_lightning.errors import SettingError
 from .split import ALPHA, Split
 
 HALVES = ("all", "tune", "report")  # of the validation samples: all, or every second one
+
+
+def in_workers(count: int) -> dict[str, Any]:
+    """Return a DataLoader's arguments for so many workers.
+
+    The workers are forks, which share the mapped files and the indexes. Under Python's default
+    start method, each would get a pickled copy of them.
+    """
+    return {"num_workers": count, "multiprocessing_context": "fork" if count else None}
 
 
 def read_settings[T](kind: type[T], settings: Mapping[str, Any]) -> T:

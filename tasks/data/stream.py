@@ -22,6 +22,7 @@ from dd_lightning.learner.data.dealt import Dealt, deck_of
 from dd_lightning.learner.data.watched import watch
 from dd_lightning.protocol.data.leases import Draw
 
+from .loading import in_workers
 from .shards import Shard, read_shard
 
 _SHARD_ORDER, _SAMPLE_ORDER = 0, 1  # separate random streams
@@ -164,7 +165,7 @@ class ShardLoader(DataLoader):
     def __init__(
         self, stream: ShardStream, parts: Callable[[], list[ShardStream]], num_workers: int
     ) -> None:
-        super().__init__(stream, batch_size=None, num_workers=num_workers)
+        super().__init__(stream, batch_size=None, **in_workers(num_workers))
         self._parts = parts
 
     def dealt(self, _: object) -> DataLoader:
@@ -174,7 +175,7 @@ class ShardLoader(DataLoader):
             _Samples(stream),
             batch_sampler=_Batches(stream),
             collate_fn=stream.collate,
-            num_workers=self.num_workers,
+            **in_workers(self.num_workers),
         )
         watch(loader, DealtShards(stream, self._parts(), self.num_workers))
         return loader

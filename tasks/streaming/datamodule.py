@@ -27,6 +27,7 @@ from dd_lightning.settings.encodings import UTF8
 from dd_lightning.stored.data_position import migrate_position
 from dd_lightning.tasks.data.encodings import check_encoding
 from dd_lightning.tasks.data.hub_datasets import share_listings
+from dd_lightning.tasks.data.loading import in_workers
 from dd_lightning.tasks.data.records import MAX_SKIPPED, Formats, Inspector
 from dd_lightning.tasks.data.stream import StreamPlan
 from dd_lightning.tasks.group_losses import in_named_set
@@ -55,9 +56,9 @@ class _Loader(DataLoader[Any]):
         super().__init__(
             batches,
             batch_size=None,
-            num_workers=data.num_workers,
             collate_fn=_same,
             pin_memory=data.feeds_gpu if data.pin_memory is None else data.pin_memory,
+            **in_workers(data.num_workers),
         )
         self._batches = batches
         self._data = data

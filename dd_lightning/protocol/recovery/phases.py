@@ -11,7 +11,6 @@ own. No phase is saved: after a crash, the learners' models are compared anew.
 
 from __future__ import annotations
 
-import itertools
 import math
 from typing import Any
 
@@ -59,7 +58,7 @@ class Recovery:
         self._progress = progress
         self._gathering = Gathering(run)
         self._replacement = Replacement(run, checkpoints)
-        self._orders = itertools.count(1)
+        self._last_order = 0
         self._passes = 0  # since the last ordinary round
         if run.history.resumed and not run.history.was_stopped:
             self._enter(GATHERING)
@@ -332,7 +331,7 @@ class Recovery:
                 standing.to_hand_in = set()
                 member.apart = standing
                 self._rounds.offers.set_apart(member)
-                current.add(member, next(self._orders), now)
+                current.add(member, self._next_order(), now)
 
     def abandon(self) -> None:
         """End the pass under way, unless its trial or its commit is."""
@@ -364,11 +363,15 @@ class Recovery:
                 if self._hands_in(member, standing):
                     continue
                 run.shortfalls.overwrites(member, standing)
-            standing.order = next(self._orders)
+            standing.order = self._next_order()
             standing.unsent = set(range(len(run.versions)))
             standing.last = None
             for fragment in range(len(run.versions)):
                 self._rounds.downloads.require(member, fragment)
+
+    def _next_order(self) -> int:
+        self._last_order += 1
+        return self._last_order
 
     def _hands_in(self, member: Member, standing: Standing) -> bool:
         """Return whether ordinary rounds are still to take the learner's own work."""

@@ -175,10 +175,14 @@ def test_a_stage_that_chooses_shards_keeps_its_choice(urls):
     assert dealt(stream, DataSlot(1, 2), 2) is None
 
 
+def with_negatives(keys):
+    return (signed for key in keys for signed in (key, -key))
+
+
 def test_a_mix_loses_no_shard_where_one_source_has_too_few_for_the_workers(urls):
     def part(index):
         sources = [fluent(urls[:4], shardshuffle=False), fluent(urls[4:6], shardshuffle=False)]
-        sources[1] = sources[1].compose(lambda keys: (one for key in keys for one in (key, -key)))
+        sources[1] = sources[1].compose(with_negatives)
         loader = DataLoader(wds.RoundRobin(sources), None, num_workers=2)
         return list(DataSlot(index, 2).shard(loader))
 
