@@ -204,11 +204,11 @@ class Group:
         """Whether small messages go between the CPUs, beside the script's process group."""
         return self._control is not None and dist.is_initialized()
 
-    def broadcast_object(self, value: Any, source: int) -> Any:
-        """Return the value that rank `source` has given; each calls it at the same point."""
-        values = [value]
-        dist.broadcast_object_list(values, source, self._control, torch.device("cpu"))
-        return values[0]
+    def broadcast_flag(self, value: object, source: int) -> bool | None:
+        """Return the value of rank `source` if it is a bool; each calls it at the same point."""
+        code = _integers([int(value) if isinstance(value, bool) else -1])
+        dist.broadcast(code, source, self._control)
+        return None if code.item() < 0 else bool(code)
 
     def collect(self, data: bytes) -> list[bytearray]:
         """Of every rank, on rank 0 (empty on the others); each calls it at the same point."""

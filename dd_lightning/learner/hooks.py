@@ -289,10 +289,11 @@ class LearnerHooks(Strategy):
             self._beginning.note_optimizers(trainer)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Lightning's would wait for the GPU, as after each batch under `train_time_interval`."""
+        """Send a bool without waiting for the GPU: `train_time_interval` has one for each batch."""
         if self.group is None or not self.group.has_own_path:
             return super().broadcast(obj, src)
-        return self.group.broadcast_object(obj, src)
+        flag = self.group.broadcast_flag(obj, src)
+        return super().broadcast(obj, src) if flag is None else flag
 
     def barrier(self, name: str | None = None) -> None:
         """Lightning's barriers tell how far its setup has come."""
