@@ -20,7 +20,7 @@ NAMES = {"lr": "learning rate", "weight_decay": "weight decay"}
 UNDONE = (
     "its checkpoint has restored the {name} {old:g}, which the script no longer gives, so the new "
     "value has no effect. To make it win, set it in the checkpoint when that is loaded, as "
-    "docs/steering.md shows"
+    "docs/operating.md#a-scripts-learning-rate shows"
 )
 
 

@@ -2,7 +2,7 @@
 
 Trained parameters are merged by the outer optimizer, and floating-point buffers are averaged: that
 is the layout. Learners describe all else in `Extra` records, which travel in the headers of their
-uploads. `docs/state.md` has the table.
+uploads. `docs/export.md` has the table.
 """
 
 from __future__ import annotations

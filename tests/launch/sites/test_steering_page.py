@@ -1,4 +1,4 @@
-"""Plays docs/steering.md with the text task and three unequal sites, all on loopback."""
+"""Plays "Steer a long run" of docs/operating.md with three unequal sites, all on loopback."""
 
 import json
 import random
@@ -15,12 +15,13 @@ from dd_lightning.cli import main
 from dd_lightning.experiment.training.trained import load_trained
 from dd_lightning.syncer.history import read_history
 from dd_lightning.transport.addresses import free_pair
-from tests.pages import DOCS, arguments_of
+from tests.pages import DOCS, Section, arguments_of
 from tests.sites import commands, status_of
 from tests.startup.quick_imports import python_path
 from tests.support.streamed_data import put
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(2400)]
+STEERING = Section(DOCS / "operating.md", "Steer a long run")
 SITES = {"tokyo": (8, 0.2), "paris": (1, 0.15), "lima": (4, 0.4)}  # batch size, seconds a step
 LAUNCH = (
     "launch task=text launcher=sites launcher.sites=sites.yaml hydra.run.dir=run "
@@ -50,7 +51,7 @@ def test_every_command_of_the_page(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", python_path(here))
     monkeypatch.setenv("DD_DATA", str(tmp_path / "data"))
     monkeypatch.chdir(old)
-    page = iter(arguments_of(DOCS / "steering.md", "dd-lightning"))
+    page = iter(arguments_of(STEERING, "dd-lightning"))
     places = {"/data/clean": tmp_path / "clean", "s3://BUCKET/RUN": tmp_path / "mirror"}
 
     def next_command():
@@ -108,7 +109,7 @@ def test_every_command_of_the_page(tmp_path, monkeypatch):
         sites["lima"].process.send_signal(signal.SIGTERM)
         sites.pop("lima").ends_with(130)
         assert main(next_command()) == 0
-        Path(*arguments_of(DOCS / "steering.md", "rm")[0]).unlink()
+        Path(*arguments_of(STEERING, "rm")[0]).unlink()
         assert main(next_command()) == 0
         home.until(lambda: home.output.count("site lima: copy") == 2)
         smaller = next_command()

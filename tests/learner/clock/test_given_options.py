@@ -22,7 +22,7 @@ class Scheduled(Regression):
 
 def as_in_the_manual(lr):
     hooks = {}
-    exec(*fenced(DOCS / "steering.md", "python"), hooks)
+    exec(*fenced(DOCS / "operating.md", "python"), hooks)
     return type("Steered", (Scheduled,), {"on_load_checkpoint": hooks["on_load_checkpoint"]})(lr=lr)
 
 
