@@ -13,7 +13,7 @@ import torch
 from dd_lightning.records import read_tape
 from dd_lightning.records.tape import TAPE
 from tests.forked import Forked
-from tests.pages import DOCS, EXAMPLES, PAGES, arguments_of
+from tests.pages import DOCS, EXAMPLES, PAGES, arguments_of, fenced
 from tests.syncer_process import END_S, RUN_S, Syncer
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
@@ -69,6 +69,15 @@ def test_a_program_trains_with_two_learners(tmp_path, name):
     summary = train(tmp_path, name, 2)
     assert summary["status"] == "finished" and summary["merges_per_fragment"]["min"] >= 1
     assert all(one["steps"] > 0 for one in summary["per_learner"].values())
+
+
+@pytest.mark.slow
+def test_lightning_cli_takes_the_strategys_options_from_yaml(tmp_path):
+    (config := tmp_path / "diloco.yaml").write_text(*fenced(PAGE, "yaml"))
+    summary = train(tmp_path, "cli.py", 2, arguments=["--config", str(config)])
+    assert summary["status"] == "finished"
+    (told,) = re.findall(r"learner 0 data: (.*)", (tmp_path / "0/log").read_text())
+    assert "the syncer deals" in told and "1/2 of the batches" not in told  # by `data: seed`
 
 
 def test_the_notebook_fits_twice_with_one_syncer(tmp_path):
