@@ -421,6 +421,8 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """The settings of `algorithm` that are chosen when the first learner joins."""
     planned: Annotated[tuple[str, ...], Derived("It follows from launcher.sites.")] = ()
     """The names of the expected learners, so that `status` can say who is missing."""
+    planned_kills: Annotated[tuple[str, ...], Derived("It follows from chaos.")] = ()
+    """A learner's name for each time that it is to be killed on purpose, which is no warning."""
     stands_for: Annotated[int | None, Derived("Give simulate.parameters.")] = None
     """The parameters of the large model that a simulation charges."""
     gpu_memory_gb: GpuMemory | None = None

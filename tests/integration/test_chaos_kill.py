@@ -18,7 +18,7 @@ def test_a_killed_learner_comes_back_and_nothing_is_lost_but_its_own(tmp_path):
     run = run_with(tmp_path / "run", tmp_path / "data", *kill, *SHORT)
     assert_survived(run, "kill_learner")
     assert f"chaos kill_learner: kill of learner 1 at its step {AT_STEP}" in run.printed
-    assert run.printed.count("warning: ") == len(run.of("warning")) == 1, run.printed
+    assert run.printed.count("warning: ") == len(run.of("warning")) == 0, run.printed
     (fault,) = run.of("fault")
     assert (fault["target"], fault["planned"], fault["until"]) == ("1", {"step": AT_STEP}, None)
     (dead,) = run.of("dead")

@@ -38,6 +38,7 @@ def test_a_killed_learner_rejoins_under_a_new_generation_with_its_own_checkpoint
     assert_accounted(run, "kill_learner")
     (fault,) = run.fired()
     assert fault["fired"] == pytest.approx(1.0) and fault["planned"] == {"step": 20}
+    assert run.of("warning") == []
     (dead,) = run.of("dead", learner="1")
     first, second = run.of("join", learner="1")
     assert dead["t_s"] == pytest.approx(fault["fired"])

@@ -208,6 +208,8 @@ def _for_this_run(experiment: Experiment, network: WanProfile, faults: FaultPlan
     if isinstance(shares, dict) and not {*names} <= {*map(str, shares)}:
         raise refuse("algorithm.weights", shares, f"a share for each learner: {', '.join(names)}")
     syncer = replace(syncer, planned=planned, proxied=network.needs_proxy or faults.needs_proxy)
+    kills = tuple(fault.target for fault in faults.faults if fault.kind == "kill")
+    syncer = replace(syncer, planned_kills=kills)
     gpus = [site.own_gpus.memory_gb for site in experiment.sites.values() if site.own_gpus]
     if gpus and syncer.gpu_memory_gb is None:
         syncer = replace(syncer, gpu_memory_gb=float(min(gpus)))

@@ -7,6 +7,7 @@ another learner has taken its data slot, or the operator has revoked its key.
 from __future__ import annotations
 
 import shlex
+from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple, Protocol
 
@@ -75,6 +76,7 @@ class Attendance:
         self._had_key: dict[str, None] = run.by_learner({})  # whom the allow-list has ever named
         self._crashed_at: dict[str, int] = run.by_learner({})  # steps of those still connected
         self._warned: set[str] = set()
+        self._kills_left = Counter(run.config.planned_kills)
         self._due_s = 0.0
 
     # ------------------------------------------------------------------ the list
@@ -119,8 +121,13 @@ class Attendance:
     # ------------------------------------------------------------------ what happens
 
     def joined(self, name: str, is_new_process: bool) -> None:
-        """End a learner's absence. A crash is worth a warning, however soon it is mended."""
-        if is_new_process and name in self.run.exits.lost_at and name not in self._warned:
+        """End a learner's absence. An unplanned crash is worth a warning, however short."""
+        has_crashed = is_new_process and name in self.run.exits.lost_at
+        if has_crashed and self._kills_left[name]:
+            self._kills_left[name] -= 1
+            if name not in self._warned:
+                self.run.note(f"learner {name} is back")
+        elif has_crashed and name not in self._warned:
             self._warn(name, f"learner {name} has crashed, and was started again. Look at its log")
         self._absences.pop(name, None)
         self._since_s.pop(name, None)
@@ -234,8 +241,8 @@ class Attendance:
         if reason == STOPPED or state == REVOKED:  # the operator knows
             return False
         away_s = now - max(self._since_s.get(name, 0.0), run.arrivals.first_join_s)
-        if state == LOST and name in self._since_s:  # a connection that only broke is back sooner
-            return away_s >= run.config.timeouts.lease
+        if state == LOST and name in self._since_s and not self._kills_left[name]:
+            return away_s >= run.config.timeouts.lease  # a broken connection is back sooner
         is_missed = is_needed or self._may_be_needed(name)
         is_routine = state in (QUEUED, STARTING, LEFT) and not is_missed
         return away_s >= run.config.timeouts.start and not (is_routine or run.is_done)

@@ -11,9 +11,9 @@ pytestmark = pytest.mark.unit
 PLANNED = ("0", "1", "2")
 
 
-def old_run():
+def old_run(**config):
     """Return a run of three sites that is older than `timeouts.start`."""
-    core = ScriptedCore(3, {"planned": list(PLANNED)}).started(*PLANNED)
+    core = ScriptedCore(3, {"planned": list(PLANNED), **config}).started(*PLANNED)
     core.core.run.attendance.follow_keys(PLANNED, core.now)
     train(core, 2, *PLANNED)
     return core
@@ -52,6 +52,31 @@ def test_stopped_sites_are_notes_even_if_the_run_is_unwell_without_them():
     train(core, 2, "0")
     assert said(core, "warning") == []
     assert said(core, "note") == [f"learner {name} has left by `join --stop`" for name in "12"]
+
+
+def kill(core, session):
+    core.core.disconnected(session, core.now)
+    core.carry_out()
+
+
+def test_a_planned_kill_is_a_note_and_a_further_crash_a_warning():
+    core = old_run(planned_kills=["1"])
+    kill(core, "1")
+    train(core, 0.5, "0", "2")  # longer than `timeouts.lease`
+    core.join("1", "second", incarnation="1-b")
+    assert said(core, "warning") == [] and "learner 1 is back" in said(core, "note")
+    kill(core, "second")
+    core.join("1", "third", incarnation="1-c")
+    (warning,) = said(core, "warning")
+    assert warning.startswith("learner 1 has crashed")
+
+
+def test_a_learner_that_stays_away_after_a_planned_kill_is_a_warning():
+    core = old_run(planned_kills=["1"])
+    kill(core, "1")
+    train(core, 1.2, "0", "2")
+    (warning,) = said(core, "warning")
+    assert warning.startswith("learner 1 is lost")
 
 
 def test_a_site_that_reports_a_crash_is_not_offered_for_revoking():
