@@ -69,7 +69,7 @@ class MergeCost:
         for info in trained:
             is_averaged = info.name in layout.averaged
             shape = None if is_averaged else fused_matrix_shape(info.name, info.shape)
-            if shape:
+            if shape and all(shape):
                 shapes[shape[1:]] += shape[0]
         matrices = {shape: number / count for shape, number in shapes.items()}
         elements = sum(layout.elements()) / count

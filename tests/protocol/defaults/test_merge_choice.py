@@ -61,6 +61,11 @@ def test_only_adam_is_whitened():
     assert said(core).count("Adam or AdamW") == 1
 
 
+def test_matrices_without_elements_change_nothing_in_the_choice():
+    empty = (TensorInfo("c", (0, 4)), TensorInfo("d.experts", (2, 4, 0)))
+    assert rule_of(next_merge(started(tensors=SMALL + empty))) == WhitenedAverage(tile=64)
+
+
 def test_a_slower_syncer_takes_narrower_strips_before_it_gives_up():
     slowdowns = [1.4**power for power in range(12) for _ in range(3)]
     found = strips_of(started(threads=8, tensors=LARGE), slowdowns)
