@@ -140,26 +140,26 @@ def _fragment_to_plain(state: FragmentState) -> dict[str, Any]:
         "reload": state.reload,
         "has_kept": state.has_kept,
         "contents": state.contents and list(state.contents),
-        "base": _copied(state.base),
-        "anchor": _copied(state.anchor),
-        "owed": _copied(state.owed),
+        "base": savable(state.base),
+        "anchor": savable(state.anchor),
+        "owed": savable(state.owed),
         "settled": None if state.merged_round is None else list(state.merged_round),
         "awaited": None if state.awaited is None else [list(state.awaited[0]), state.awaited[1]],
         "snapshot": None if last is None else {
             "round": list(last.header.key),
             "base": list(last.header.base),
             "bits": last.header.bits,
-            "values": _copied(last.values),
-            "anchor": _copied(last.anchor),
-            "reference": _copied(last.reference),
-            "owed": _copied(last.owed),
+            "values": savable(last.values),
+            "anchor": savable(last.anchor),
+            "reference": savable(last.reference),
+            "owed": savable(last.owed),
             **{name: getattr(last.header, name) for name in PLAIN},
         },
     }  # fmt: skip
 
 
-def _copied(found: Mapping[str, Any] | None) -> dict[str, Any] | None:
-    """Tensors of several dtypes get memory of their own: `torch.save` refuses such views of one."""
+def savable(found: Mapping[str, Any] | None) -> dict[str, Any] | None:
+    """Return them for `torch.save`, which refuses views of one memory in several dtypes."""
     if found is None or len({tensor.dtype for tensor in found.values()}) < 2:
         return None if found is None else dict(found)
     return {name: tensor.clone() for name, tensor in found.items()}

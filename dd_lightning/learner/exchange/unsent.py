@@ -27,7 +27,7 @@ from dd_lightning.learner.comm import SocketRuntime
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.process.stopping import SignalStop
 from dd_lightning.learner.values import ModelValues
-from dd_lightning.protocol.cuts import record_cut
+from dd_lightning.protocol.cuts import record_cut, savable
 from dd_lightning.protocol.donations import StateLink
 from dd_lightning.protocol.learner_core import JoinState
 from dd_lightning.protocol.learner_link import Deliver, LearnerLink
@@ -57,7 +57,7 @@ def save_unsent(file: Path, syncer: Attachment, welcome: Welcome, reason: str) -
         "guard": (core.reloads, core.rate_factor),
         "buffers": sorted(syncer.values.buffers),
         "values": [
-            {**syncer.values.read(index), **core.unwritten(index)}
+            savable({**syncer.values.read(index), **core.unwritten(index)})
             for index in range(core.num_fragments)
         ],
     }
