@@ -281,13 +281,13 @@ class ModelValues:
 
     def prepare(self, optimizers: Sequence[Optimizer]) -> None:
         """The user's hooks are done, and the global weights are about to be loaded."""
-        self.entries.refresh()
         self._locate.keep(self._fragments)  # the module may have moved
         self.use_optimizers(optimizers)
         self.take_buffers_as_they_are()
 
     def use_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
         """Let merges reach the master weights of these optimizers."""
+        self.entries.refresh()  # or the parameters of a new submodule would pass for master weights
         own = [entry.tensor for entry in self.entries.by_name.values() if entry.is_parameter]
         trained = sum(one.requires_grad for one in own)
         self._masters = MasterCopies(optimizers, own)

@@ -29,6 +29,7 @@ class Entry:
     is_parameter: bool
     tensor: Tensor  # what was there at the last scan
     is_pinned: bool = False  # FSDP puts views of it into the table: only `tensor` counts
+    path: str = ""  # its owner's key in `Entries.modules`
 
 
 class Entries:
@@ -43,6 +44,7 @@ class Entries:
         renamed: those of `tied` that are a tensor's only name by now.
         extra_states: the modules that have `get_extra_state`, by that entry of the `state_dict`.
         lazy: names of tensors that have no shape yet.
+        modules: the submodules at the last scan, by their own names.
         scans: how often the module was scanned.
         looks: how often it was scanned, or compared with the last scan.
     """
@@ -54,6 +56,7 @@ class Entries:
         self.renamed: set[str] = set()
         self.extra_states: dict[str, nn.Module] = {}
         self.lazy: list[str] = []
+        self.modules: dict[str, nn.Module] = {}
         self.scans = self.looks = 0
         self._empty: list[Any] = []  # tables that were so at the last scan
         self._tables: list[Any] = []  # the others of parameters and submodules
@@ -119,7 +122,8 @@ class Entries:
         self._contents = self._present_contents()
 
     def _walk(self) -> Iterator[tuple[str, Entry]]:
-        for prefix, owner in self.module.named_modules(remove_duplicate=False):
+        self.modules = dict(self.module.named_modules(remove_duplicate=False))
+        for prefix, owner in self.modules.items():
             for table in (owner._parameters, owner._modules):
                 (self._tables if table else self._empty).append(table)
             if owner._buffers:
@@ -138,7 +142,8 @@ class Entries:
                         self.lazy.append(name)
                         continue
                     is_pinned = is_sharded(tensor) or hasattr(tensor, "_fsdp_flattened")
-                    yield name, Entry(table, key, table is owner._parameters, tensor, is_pinned)
+                    is_parameter = table is owner._parameters
+                    yield name, Entry(table, key, is_parameter, tensor, is_pinned, prefix)
 
 
 def stepping(given: Any) -> Optimizer:

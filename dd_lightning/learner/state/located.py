@@ -1,7 +1,8 @@
 """Where the tensors of a fragment lie in the module, kept from one step to the next.
 
 Finding a tensor by its name and making views of it takes many times as long as copying a small one.
-So that is done once, and each later use only checks that the module still holds the same memory.
+So that is done once, and each later use only checks that the module still has the same submodules,
+and these the same memory.
 """
 
 from __future__ import annotations
@@ -77,6 +78,13 @@ class Located:
         self._marks: list[list[object]] = []  # what each of `_MARKS` gave at the last lookup
         self._loose: list[int] = []  # the indices of those that are in no table
         self._look_up(range(len(names)))
+        self._links = _links(entries, names)
+
+    @property
+    def has_same_owners(self) -> bool:
+        """Whether every submodule on the way to these tensors is still in its place."""
+        tables, keys, submodules = self._links
+        return all(map(operator.is_, map(dict.get, tables, keys), submodules))
 
     def update(self, only_dtypes: bool = False) -> None:
         """Look up those tensors again that the module has replaced, moved, cast or reshaped.
@@ -162,11 +170,17 @@ class Locator:
         return packing.dtypes if packing.names == names else [packing.places[n][0] for n in names]
 
     def _located(self, names: Iterable[str], only_dtypes: bool) -> Located:
+        located = self._kept_or_new(names := sorted(names), only_dtypes)
+        if not located.has_same_owners:
+            self._entries.refresh()
+            located = self._kept_or_new(names, only_dtypes)
+        return located
+
+    def _kept_or_new(self, ordered: list[str], only_dtypes: bool) -> Located:
         if self._scans != self._entries.scans:  # a submodule may be another one
             self._scans = self._entries.scans
             for recent in self._recent.values():
                 recent.clear()
-        ordered = sorted(names)
         recent = self._recent.get(ordered[0], deque()) if ordered else deque()
         located = next((known for known in recent if known.names == ordered), None)
         if located is None:
@@ -175,6 +189,21 @@ class Locator:
             located.update(only_dtypes)
         recent.append(located)
         return located
+
+
+def _links(entries: Entries, names: list[str]) -> list[list[Any]]:
+    """Return the submodules above these tensors as three lists: tables, keys, and themselves."""
+    found: dict[str, tuple[Any, str, nn.Module]] = {}
+    for name in names:
+        entry = entries.by_name.get(split_name(name)[0])
+        path = "" if entry is None or entry.is_pinned else entry.path
+        while path and path not in found:
+            above, _, key = path.rpartition(".")
+            table = getattr(entries.modules.get(above), "_modules", None)
+            if isinstance(table, dict):  # TorchScript has another kind, which cannot change
+                found[path] = (table, key, entries.modules[path])
+            path = above
+    return [[link[column] for link in found.values()] for column in range(3)]
 
 
 def _is_ordinary(tensor: Tensor) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import sys
 import weakref
 
@@ -67,14 +68,33 @@ def test_the_next_read_and_write_follow_a_change(change):
     module = two_layers()
     values = warm(module)
     CHANGES[change](module)
-    if change == "layer":  # which a learner looks for every few steps
-        values.entries.refresh()
     assert values.dtypes(held(module)) == [own.dtype for own in held(module).values()]
     torch.testing.assert_close(dict(values.read(0)), held(module), rtol=0, atol=0)
     merged = {name: torch.rand_like(own) for name, own in held(module).items()}
     values.write(0, Packed.of(dict(sorted(merged.items())), CPU))
     torch.testing.assert_close(held(module), merged, rtol=0, atol=0)
     assert not values.left
+
+
+@pytest.mark.parametrize("was_used", [False, True])
+def test_a_block_that_is_replaced_far_above_its_tensors_is_read_at_once(was_used):
+    module = nn.Sequential(nn.Sequential(two_layers()))
+    values = ModelValues(module)
+    values.place([["0.0.1.weight"]])
+    if was_used:
+        values.read(0)
+    module[0] = nn.Sequential(two_layers())
+    assert values.read(0)["0.0.1.weight"].equal(module[0][0][1].weight)
+
+
+def test_the_parameters_of_a_new_submodule_are_no_master_weights():
+    module = two_layers()
+    values = warm(module)
+    module[1] = copy.deepcopy(module[0])
+    values.use_optimizers([torch.optim.SGD(module.parameters())])
+    before = module[1].weight.detach().clone()
+    values.write(0, {"0.weight[0:2]": torch.rand(2, 4)})
+    assert module[1].weight.equal(before)
 
 
 def test_a_parameter_of_another_shape_in_the_same_memory_has_left():
