@@ -74,6 +74,7 @@ class Adapter:
         fetches_ahead: whether it takes one batch ahead from a loader without a length.
         has_result: whether it calls `hand_in_result` as its training returns the model.
         keeps_rates: whether the framework's own counters and schedulers follow the run.
+        passes_epochs: whether it runs the hooks of the epochs that a late learner has missed.
     """
 
     options: Options
@@ -94,6 +95,7 @@ class Adapter:
     fetches_ahead: bool = False
     has_result: bool = False
     keeps_rates: bool = False
+    passes_epochs: bool = False
 
     @classmethod
     def of(cls, model: nn.Module, options: Options, name: str = "PyTorch") -> Self:

@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor, nn
-from torch.nn.parameter import is_lazy
+from torch import nn
 from torch.optim import Optimizer
 
 from dd_lightning.crash_points import reach
@@ -60,7 +59,7 @@ from dd_lightning.learner.optimizers import mark_plateaus
 from dd_lightning.learner.options import Identity, Options
 from dd_lightning.learner.process import interrupts
 from dd_lightning.learner.process.stopping import LEFT_CODE, TrainerStop, relay_to_spawned_ranks
-from dd_lightning.learner.shards import local_part
+from dd_lightning.learner.state.epoch_hooks import EpochHooks
 from dd_lightning.protocol.messages import BY_STEPS
 from dd_lightning.version import __version__
 
@@ -125,7 +124,6 @@ class LearnerHooks(Strategy):
     _may_join = False  # the model is made, and a checkpoint is loaded if there is one
     _first: FirstCallback | None = None  # the first callback, from "run-stage" on
     _cuts: CutRecorder | None = None
-    _taken_over: Sequence[tuple[Tensor, Tensor]] = ()  # weights, and copies of them
     _trainer_loops: TrainerLoops | None = None  # from "run-stage" on
     _shared_data = SharedData()  # of the Trainer's present call
     _scored: trainer_global.Scored | None = None
@@ -473,6 +471,8 @@ class LearnerHooks(Strategy):
         trainer, learner = self._trainer, self._joined
         self._finished = None
         self._loops.begin()
+        has_epochs = math.isfinite(trainer.num_training_batches)
+        learner.adapter.passes_epochs = has_epochs and self.options.start_epoch != "run"
         if self._restored:
             checkpoints.go_on(learner.restored, trainer)
         learner.streams.make_own()
@@ -486,6 +486,7 @@ class LearnerHooks(Strategy):
             self._loops.end()
         elif self._loops.clock.misses_an_epoch and learner.has_checkpoint:
             self._start()  # so that the epochs which it passes through see the global weights
+            learner.epoch_hooks.hold()
         elif self._loops.clock.misses_an_epoch:
             self._loops.refuse_pruning()
 
@@ -529,16 +530,13 @@ class LearnerHooks(Strategy):
             return
         learner, self._is_counted = self._joined, self.is_idle
         self._loops.clock.after_start_hooks()
+        learner.epoch_hooks.undo(goes_on=self.is_idle)
         if self.is_idle:
             self._loops.hold_optimizers()
             return
         learner.check_data(batch)
         if learner.counter is None:
             self._start()
-        elif self._taken_over:
-            taken, self._taken_over = self._taken_over, ()
-            for tensor, values in taken:
-                tensor.copy_(values)
         elif not self._automatic and learner.counter.step_is_open:
             self._boundary()
         self._loops.read_optimizers()
@@ -554,16 +552,7 @@ class LearnerHooks(Strategy):
         if not has_hook(self._trainer, "on_train_batch_start"):
             return
         self._start()
-        self._taken_over = self._copies_of_weights()
-
-    def _copies_of_weights(self) -> list[tuple[Tensor, Tensor]]:
-        """Return this rank's trained parameters and buffers, each with a copy in host memory."""
-        module = self._trainer.lightning_module
-        trained = (one for one in module.parameters() if one.requires_grad)
-        own = [
-            local_part(one.detach()) for one in (*trained, *module.buffers()) if not is_lazy(one)
-        ]
-        return [(tensor, tensor.to("cpu", copy=True)) for tensor in own]
+        learner.epoch_hooks.hold()
 
     def _start(self) -> None:
         self._loops.read_optimizers()
@@ -654,11 +643,14 @@ class LearnerHooks(Strategy):
         learner = self._joined
         if learner.has_finished:
             return
+        learner.epoch_hooks.undo()
         self._start()
         if not self._automatic and not learner.holds_other_weights():
             self._boundary()
         with self._shared_data.not_reading():  # the last merge may wait for a copy that prepares
             learner.finish(self._trainer.should_stop and not self._loops.has_ended)
+        if self.is_idle and self._loops.clock.has_missed_epoch:
+            learner.epoch_hooks.hold()
 
     def _after_epoch(self) -> None:
         if self._cuts is not None and self._is_training:
@@ -671,11 +663,11 @@ class LearnerHooks(Strategy):
         """
         is_skipped = self._is_training and self._session is not None
         if is_skipped and self._restored and self._joined.welcome.initialized:
-            restored = self._copies_of_weights()
+            restored = EpochHooks(self._trainer.lightning_module, lambda _: None)
+            restored.hold()
             self._hand_in()
             self._close()
-            for tensor, values in restored:
-                tensor.copy_(values)
+            restored.undo()
 
     def on_train_end(self) -> None:
         super().on_train_end()
@@ -729,7 +721,7 @@ class LearnerHooks(Strategy):
                     state["step"] += counter.step_is_open  # its boundary has not come
                 self._interrupted = state, self._trainer_loops.origin
         self._first = self._cuts = self._restored = self._trainer_loops = self._scored = None
-        self._may_join, self._taken_over, self._beginning = False, (), None
+        self._may_join, self._beginning = False, None
         if self._learner is not None:
             self._learner.leave(error)
 
@@ -809,7 +801,7 @@ class LearnerHooks(Strategy):
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for a copy, such as a loader's spawned worker gets with the module."""
-        gone = ("_cuts", "_first", "_trainer_loops", "_taken_over", "_may_join", "_restored")
+        gone = ("_cuts", "_first", "_trainer_loops", "_may_join", "_restored")
         state = {name: one for name, one in super().__getstate__().items() if name not in gone}
         state.pop("_scored", None)
         state.pop("_savers", None)

@@ -13,7 +13,7 @@ import contextlib
 import dataclasses
 import logging
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NoReturn, Self
 
 import torch
@@ -67,6 +67,7 @@ from dd_lightning.learner.process.stopping import (
 from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.shards import reshard
 from dd_lightning.learner.state.entries import stepping
+from dd_lightning.learner.state.epoch_hooks import EpochHooks
 from dd_lightning.learner.state.global_weights import load_shared
 from dd_lightning.learner.wrappers import unwrapped
 from dd_lightning.protocol.messages import (
@@ -171,6 +172,8 @@ class Learner(Pacing):
         self.data = LearnerData(self.adapter)
         self._watch = TrainingWatch()
         self._module = self._named(self._bare)
+        self.epoch_hooks = EpochHooks(self._module, self._keep_schedules)
+        self._has_stepped = False  # in this process
         self._block = contextlib.ExitStack()
         self._earlier: Finished | None = None  # a training of this process in the same run
         self._step_watch = StepWatch(self._module, self._warn)
@@ -607,7 +610,21 @@ class Learner(Pacing):
             guarded(
                 "copies of the model", None, self._copies.find, self._bare, holders, self._shared
             )
+        if self.adapter.companions and not self._has_loaded:
+            self.epoch_hooks.begin()  # a buffer that the run's weights change is no schedule
+        for syncer in self._joined.syncers:
+            syncer.values.passes_epochs = self.adapter.passes_epochs
         self._has_loaded = True
+
+    def hold_weights(self) -> None:
+        """Let `epoch_hooks` copy the weights, before the loop passes through epochs."""
+        if self.group is not None:
+            reshard(self.adapter.root or self._module)
+        self.epoch_hooks.hold()
+
+    def _keep_schedules(self, names: Collection[str]) -> None:
+        for syncer in () if self.session is None else self.session.syncers:
+            syncer.values.keep_schedules(names)
 
     def _has_first_weights(self) -> bool:
         """Return whether no merge is in the weights that were loaded. All ranks call it."""
@@ -783,6 +800,9 @@ class Learner(Pacing):
         is_compared = session.syncers and session.config.learners != 1 and self._earlier is None
         for message in self.data.news(session, bool(is_compared)):
             self._say(message)
+        if self.adapter.companions and not self._has_stepped:
+            self.epoch_hooks.begin()
+        self._has_stepped = True
         self._watch.after_merges()
         self._copies.look()
         self.streams.make_own()
@@ -920,6 +940,7 @@ class Learner(Pacing):
             if self._uploaded is not None and self.result is None:
                 self._uploaded.warn()
         self._watch.close()
+        self.epoch_hooks = EpochHooks(self._module, self._keep_schedules)  # without its copies
         self._last_state = self.position()
         if error is not None and not self.has_finished and self.own_steps:
             interrupts.keep_state(self.optimizers, self._last_state)

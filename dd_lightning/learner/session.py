@@ -139,6 +139,7 @@ class LearnerSession:
         syncer.compare_first_weights()
         syncer.comm.call(syncer.link.prepares, False, self.now())
         self._load()
+        syncer.values.keep_as_run(list(syncer.comm.extra.values()))
         fragments = range(syncer.core.num_fragments)
         self._fetched = {fragment: syncer.values.read_whole(fragment) for fragment in fragments}
 

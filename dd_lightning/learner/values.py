@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
+import itertools
 import math
 import re
 from collections import Counter
@@ -56,17 +56,16 @@ from dd_lightning.learner.transfers import (
     in_pieces,
 )
 from dd_lightning.protocol.header_bytes import checksum
-from dd_lightning.protocol.messages import TensorInfo
+from dd_lightning.protocol.messages import Extra, TensorInfo
 from dd_lightning.protocol.model.fates import Why
 from dd_lightning.transport.extra import as_real
-
-log = logging.getLogger(__name__)
 
 _FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 _NOW = "+"  # before a name: the module's tensor as it is now, whatever the layout says of it
 _QUEUE_NAME = re.compile(r"queue[^.]*$|[._]bank$|^bank$")
 _LEAST_QUEUE = 16  # rows
-_AS_QUEUE = 2
+_SHIFTED, _SCATTERED = -2, -1  # answers of `_how_changed`
+_GROWTHS = 2  # of a block of new rows, after which its buffer counts as a queue
 _DIGESTED = 16  # parameters
 
 
@@ -85,6 +84,7 @@ class ModelValues:
     Attributes:
         left: tensors of the layout that are no longer merged there, with the reason.
         came: names of the tensors that the syncer has sent, whole or in part.
+        passes_epochs: the loop runs the hooks of missed epochs, which bring its schedules along.
 
     Raises:
         ValueError: no trainable parameter, or one of a dtype that cannot travel.
@@ -104,6 +104,8 @@ class ModelValues:
         self._arrived: dict[int, tuple[list[str], list[str]]] = {}
         self._original: dict[str, Tensor] = {}  # buffers that have not changed yet
         self._changed: dict[str, Late] = {}  # whether they have, where it was asked
+        self._blocks: dict[str, list[int]] = {}  # new rows at each look, of what may be queues
+        self.passes_epochs = False
         self._as_written: dict[str, Tensor] = {}  # samples of frozen parameters that have come
         self._moved: dict[str, Late] = {}  # whether they differ from that, where it was asked
         self._by_size: dict[tuple[str, ...], list[str]] = {}  # of the first merges
@@ -297,7 +299,7 @@ class ModelValues:
         """Before the first step: a buffer has changed once it differs from what it is now."""
         for name in list(self._original):
             buffer = self._held(name)
-            if name not in self.left:
+            if self._may_travel(name):
                 self._original[name] = self._stand_ins[name] = buffer.detach().clone()
 
     def after_step(self) -> None:
@@ -307,7 +309,7 @@ class ModelValues:
             self._accelerator.release()
         self._masters.look()
         self._undo.after_step()
-        for name in list(self._changed if self._has_looked else self._original):
+        for name in list(self._changed | self._blocks if self._has_looked else self._original):
             self._settle(name)
         self._has_looked = True
 
@@ -535,7 +537,7 @@ class ModelValues:
     def _moves(self, name: str) -> bool:
         if name not in self.buffers:
             return self._trains(name)  # else it comes from those who do
-        if name in self._original:
+        if name in self._original and name not in self._blocks:
             self._settle(name)
         return name not in self._original and self._is_merged(name)
 
@@ -543,30 +545,53 @@ class ModelValues:
         self._held(buffer)  # it may turn out to have left
         return buffer not in self.left
 
+    def _may_travel(self, buffer: str) -> bool:
+        """Return whether it is merged, or will be as soon as a step changes it."""
+        return self._is_merged(buffer) or self.left[buffer] == Why.SCHEDULE
+
     def _settle(self, name: str) -> None:
         """Ask whether a buffer has changed, and take the answer if it has come."""
         asked = self._changed.pop(name, None)
-        if not self._is_merged(name):
+        counts = self._blocks.pop(name, [])
+        if not self._may_travel(name):
             return
         asked = asked or Late(_how_changed(self._original[name], self._tensor(name)))
         if not asked.has_come:
             self._changed[name] = asked  # it travels the next time
+            self._blocks |= {name: counts} if counts else {}
         elif how := asked.value:
-            del self._original[name]
-            if self._always_averaged(name):
+            self.left.pop(name, None)  # it is no schedule
+            is_queue = _is_queue(name, [*counts, how]) if not self._always_averaged(name) else False
+            if is_queue is None:
+                self._blocks[name] = [*counts, how]
                 return
-            if _QUEUE_NAME.search(name):
+            del self._original[name]
+            if is_queue:
                 self.left[name] = Why.QUEUE
-            elif how == _AS_QUEUE:  # it depends on the batch, so it must not decide
-                log.warning(
-                    "one block of rows of the buffer %s has changed, and it is averaged between "
-                    "learners. If it is a queue, name it in algorithm.local_tensors.",
-                    name,
-                )
 
-    def keep_queues(self, names: Collection[str]) -> None:
-        """The run has taken these buffers for queues, perhaps before this process joined."""
-        self.left |= dict.fromkeys(self.buffers.intersection(names), Why.QUEUE)
+    def keep_schedules(self, names: Collection[str]) -> None:
+        """Hooks between epochs have changed these buffers. They stay here until a step does."""
+        for name in self.entries.by_name.keys() & names:
+            if self._always_averaged(name):
+                continue
+            if name not in self.buffers:
+                self.left[name] = Why.SCHEDULE
+            elif self._may_travel(name) and name in self._original:
+                self.left[name] = Why.SCHEDULE
+                self._original[name] = self._stand_ins[name] = self._held(name).detach().clone()
+                self._changed.pop(name, None)
+
+    def keep_as_run(self, records: Iterable[Extra]) -> None:
+        """Keep the buffers that the run has found to be queues or schedules, perhaps before this
+        process joined. They get back the values that the global weights have just replaced."""
+        whys = {
+            record.name: record.why
+            for record in records
+            if record.why in (Why.QUEUE, Why.SCHEDULE) and record.name in self.entries.by_name
+        }
+        replaced = [name for name in whys if name in self.buffers and self._is_merged(name)]
+        self.write_named({name: self._stand_ins[name].cpu() for name in sorted(replaced)})
+        self.left |= {name: why for name, why in whys.items() if name not in self.left}
 
 
 def _unsharded(located: Located) -> dict[str, Tensor]:
@@ -582,16 +607,36 @@ def _wholes(names: Iterable[str]) -> Iterator[str]:
 
 
 def _how_changed(before: Tensor, now: Tensor) -> Tensor:
-    """0; 1 for a change, which NaN always is; `_AS_QUEUE` where only one block of rows or of
-    columns is new."""
-    differs = before != now.to(before.device)
-    is_block = differs.new_zeros(())
-    for dim in (0, -1) if differs.dim() > 1 else ():
-        if differs.shape[dim] >= _LEAST_QUEUE:
-            rows = differs.movedim(dim, 0).flatten(1).any(1)
-            count, edges = rows.sum(), (rows != rows.roll(1)).sum()
-            is_block |= (edges == 2) & (count > 1) & (2 * count <= len(rows))
-    return differs.any().int() + is_block.int()
+    """Return 0 for no change, `_SHIFTED` if the rows have moved along a dimension, the number of
+    new rows if these are one block, and else `_SCATTERED`. NaN always is a change."""
+    now = now.to(before.device)
+    differs = before != now
+    how = differs.any().long() * _SCATTERED
+    if how.is_cpu and not how:  # on an accelerator this question would wait
+        return how
+    for dim in (dim for dim, size in enumerate(before.shape) if size >= _LEAST_QUEUE):
+        old, new = (own.movedim(dim, 0).reshape(own.shape[dim], -1) for own in (before, now))
+        rows = (old != new).any(1)
+        is_block = (rows != rows.roll(1)).sum() == 2
+        how = torch.where(is_block & (how == _SCATTERED), rows.sum(), how)
+        for end in (0, -1) if old.shape[1] > 1 else ():
+            is_unique = (old == old[end]).all(1).sum() == 1
+            has_moved = is_unique & rows.all() & (new == old[end]).all(1).any()
+            how = torch.where(has_moved, _SHIFTED, how)
+    return how
+
+
+def _is_queue(name: str, changes: Sequence[int]) -> bool | None:
+    """Decide by the answers of `_how_changed` at successive looks; None if it takes another.
+
+    A codebook's new rows may be one block by chance, but that does not grow batch by batch.
+    """
+    if _QUEUE_NAME.search(name) or changes[-1] == _SHIFTED:
+        return True
+    grows = all(earlier < later for earlier, later in itertools.pairwise([0, *changes]))
+    if not grows or math.gcd(*changes) == 1:
+        return False
+    return True if len(changes) > _GROWTHS else None
 
 
 class _Named(Mapping[str, Tensor]):

@@ -163,6 +163,29 @@ class FadesALossIn(Habit):
         self.on_train_epoch_start()
 
 
+class AnnealsInBuffers(Habit):
+    """Its schedules are buffers, so that checkpoints have them."""
+
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self.register_buffer("beta", torch.tensor(0.0))
+        self.register_buffer("temperatures", torch.ones(2))
+        self.register_buffer("validations", torch.tensor(0))
+
+    def on_train_epoch_start(self):
+        self.temperatures = 0.5 * self.temperatures
+
+    def on_validation_epoch_end(self):
+        self.validations += not self.trainer.sanity_checking
+
+    def on_train_epoch_end(self):
+        self.beta += 0.125
+
+    def training_step(self, batch, index):
+        self.phase = [buffer.tolist() for buffer in self.buffers()]
+        return self.loss(batch)
+
+
 class AnnealsByStep(Habit):
     def training_step(self, batch, index):
         self.phase = min(1.0, self.global_step / 40)
@@ -370,6 +393,7 @@ HABITS = {
     "rate by fraction of epoch": RateByFractionOfEpoch,
     "halves each epoch": HalvesEachEpoch,
     "fades a loss in": FadesALossIn,
+    "anneals in buffers": AnnealsInBuffers,
     "anneals by step": AnnealsByStep,
     "unfreezes in one epoch": UnfreezesInOneEpoch,
     "second phase after validation": SecondPhaseAfterValidation,

@@ -80,6 +80,24 @@ class Ring(Part):
         return self.net(x)
 
 
+class Memories(Part):
+    """Queues that their names do not give away, and a table that only begins like one."""
+
+    def build(self, seed):
+        self.register_buffer("negatives", nn.functional.normalize(random(seed, 256, WIDTH)).T)
+        self.register_buffer("recent", nn.functional.normalize(random(seed, 256, WIDTH)))
+        self.register_buffer("centres", torch.zeros(32, WIDTH))
+        self.at = 0
+
+    def forward(self, x):
+        keys = nn.functional.normalize(x.detach())
+        self.negatives[:, self.at : self.at + len(x)] = keys.T
+        self.recent = torch.cat([keys, self.recent[: -len(x)]])
+        self.at = (self.at + len(x)) % len(self.recent)
+        self.centres[4:8].lerp_(keys[0], 0.1)
+        return self.net(x)
+
+
 class Norm(Part):
     def build(self, seed):
         self.norm = nn.BatchNorm1d(WIDTH)

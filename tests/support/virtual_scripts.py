@@ -29,6 +29,7 @@ class Events:
     slowness: float = 1.0  # below 1 it is fast
     late_by: int = 0  # steps
     restart_at: int | None = None  # its own step
+    away: int = 5  # steps until it is back
     rollback: tuple[int, int] | None = None  # from and to a step of the run
     is_announced: bool = True  # whether the learners hear of the rollback before it is done
     interrupt_at: int | None = None  # its own step, after which the script trains on
@@ -76,7 +77,9 @@ class Machine:
         if self.index and is_due and save and not self.checkpoint.exists():
             save(self.checkpoint)
             self.comm.drop()
-            self.run.time.at(self.now() + 5 * STEP_S, lambda: Machine(self.run, self.index))
+            self.run.time.at(
+                self.now() + events.away * STEP_S, lambda: Machine(self.run, self.index)
+            )
             self.actor.die()
         if self.index and self.training.made == events.interrupt_at:
             raise Interrupt

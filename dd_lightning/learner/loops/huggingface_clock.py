@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import sys
 from collections.abc import Callable
 from typing import Any
 
+from torch import Tensor
 from transformers import EarlyStoppingCallback, TrainerControl
 
 from dd_lightning.learner.clock.landing import NEAR, landing, with_tens
@@ -15,10 +17,12 @@ from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.loops.trainer_idle import is_ours
 from dd_lightning.learner.loops.trainer_return import Phase
+from dd_lightning.learner.state.epoch_hooks import copies_of_buffers
 from dd_lightning.learner.wrappers import copy_with
 
 # The Trainer divides its sums of losses by the steps since these. Older versions lack the second.
 ORIGINS = ("_globalstep_last_logged", "_initial_global_step")
+BETWEEN_EPOCHS = ("on_epoch_begin", "on_epoch_end", "on_evaluate")
 
 
 def without_last_epoch(count: Callable[..., tuple[Any, ...]], *args: Any, **kwargs: Any) -> Any:
@@ -43,8 +47,10 @@ class StateClock:
         self._is_in_epoch = False  # they have heard of its beginning
         self._dropped = 0  # steps that only the Trainer has counted, as after an overflow
         self._beginning: Phase | None = None
+        self._buffers: dict[str, Tensor] = {}  # at that beginning
         self._is_placed = False
         self.is_repeated = False
+        learner.adapter.passes_epochs = bool(self._steps)
         if self._steps:
             self._epoch = state.global_step // self._steps
             state.num_train_epochs = math.ceil(state.max_steps / self._steps)
@@ -71,6 +77,7 @@ class StateClock:
             self._is_in_epoch = True
             if self._beginning is None:
                 self._beginning = Phase(handler.model, filter(_is_taken_back, handler.callbacks))
+                self._buffers = copies_of_buffers(self._learner.epoch_hooks.module)
         elif event == "on_step_begin":
             self._before_step()
         elif event == "on_step_end" and self._steps:
@@ -83,13 +90,15 @@ class StateClock:
             self._epoch = int(state.epoch or 0)
         elif event == "on_train_end":
             del handler.call_event
-        return type(handler).call_event(handler, event, args, state, control, **parts)
+        is_between = event in BETWEEN_EPOCHS
+        with self._learner.epoch_hooks.watching() if is_between else contextlib.nullcontext():
+            return type(handler).call_event(handler, event, args, state, control, **parts)
 
     def _before_step(self) -> None:
         """Go to the step that is made next."""
         state = self._state
         self._learner.resume()
-        if self._lag < -NEAR:
+        if goes_back := self._lag < -NEAR:
             self._go_back()
         lag = self._lag
         if self._is_placed and not self._learner.is_done_at(self._learner.read_position()):
@@ -98,8 +107,16 @@ class StateClock:
             intervals = [*with_tens(step), *((step, int(steps or 0)) for steps in every)]
             lag = landing(max(0, lag), intervals)
             lag -= lag % 2  # so a script that alternates keeps its turns
+        elif not self._is_placed and self._misses_an_epoch(state.global_step + lag):
+            self._learner.start()
+            if not goes_back:
+                self._learner.hold_weights()
         self._is_placed = True
         self._go_to(state.global_step + lag)
+        self._learner.epoch_hooks.undo()
+
+    def _misses_an_epoch(self, step: int) -> bool:
+        return bool(self._steps) and self._epoch < step // self._steps
 
     def after_step(self, has_stepped: bool) -> None:
         """Take back a step that the run has not made, or go to the last if the run has ended.
@@ -118,7 +135,7 @@ class StateClock:
     def _go_to(self, step: int) -> None:
         """Tell the callbacks of the epochs on the way, in order and on the global weights."""
         state = self._state
-        while self._steps and self._epoch < step // self._steps:
+        while self._misses_an_epoch(step):
             self._learner.start()
             self._epoch += 1
             self._move(self._epoch * self._steps - state.global_step)
@@ -133,7 +150,9 @@ class StateClock:
         """Begin the first epoch again, and forget a best score that the rollback has undone."""
         state = self._state
         assert self._beginning is not None  # an epoch has begun
+        self._learner.hold_weights()
         self._beginning.restore()
+        self._learner.epoch_hooks.go_back(self._buffers)
         if (state.best_global_step or 0) > self._learner.read_position():
             state.best_metric = state.best_global_step = state.best_model_checkpoint = None
         self._move(-state.global_step)
@@ -146,7 +165,9 @@ class StateClock:
         handler = self._trainer.callback_handler
         callbacks = [callback for callback in handler.callbacks if not is_ours(callback)]
         handler = copy_with(handler, callbacks=callbacks)
-        type(handler).call_event(handler, event, self._trainer.args, self._state, TrainerControl())
+        with self._learner.epoch_hooks.watching():
+            arguments = self._trainer.args, self._state, TrainerControl()
+            type(handler).call_event(handler, event, *arguments)
 
     def _move(self, steps: int) -> None:
         """Move `global_step`, so that the Trainer's means stay those of the steps that it makes."""

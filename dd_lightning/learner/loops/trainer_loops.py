@@ -86,14 +86,15 @@ class _FitLoop(_Loop):
 
     def on_advance_start(self) -> None:
         self._ours.before_epoch()
-        self._plain.on_advance_start()
+        with self._ours.between_epochs():
+            self._plain.on_advance_start()
 
     def on_advance_end(self) -> None:
         if self._ours.must_go_back:  # the epoch is broken off, so its metrics are dropped
             self.trainer._logger_connector.epoch_end_reached()
             self.trainer._logger_connector.reset_results()
             return
-        with self._ours.muted():
+        with self._ours.muted(), self._ours.between_epochs():
             self._plain.on_advance_end()
         self.trainer.strategy._after_epoch()
 
@@ -165,8 +166,12 @@ class _ValidationLoop(_Loop):
             return []  # `callback_metrics` has the scores of these weights
         ours.is_scored = ours.is_training() and not self.trainer.sanity_checking
         if is_missed:
-            return self._plain.run()  # It is whole, since scripts keep and compare its scores.
-        return self.trainer.strategy._validate(self._plain.run)
+            return self._run()  # It is whole, since scripts keep and compare its scores.
+        return self.trainer.strategy._validate(self._run)
+
+    def _run(self) -> Any:
+        with self._ours.between_epochs():
+            return self._plain.run()
 
 
 @functools.cache
@@ -268,7 +273,7 @@ class TrainerLoops:
     def begin(self) -> None:
         """Called after the hooks that begin the training."""
         self.has_begun = True
-        self.beginning.note_attributes(self._trainer)
+        self.beginning.note_attributes(self._trainer, self._learner.has_checkpoint)
         if not self._learner.has_checkpoint:  # these hooks may have changed the rates
             self.beginning.note_optimizers(self._trainer)
         if self._learner.was_interrupted:  # `fit` has made its schedulers anew
@@ -335,7 +340,9 @@ class TrainerLoops:
         if self.must_go_back:
             self.refuse_pruning()
             self._learner._joined.copies.settle()
+            self._learner.hold_weights()
             self.beginning.restore(self._trainer)
+            self._learner.epoch_hooks.go_back(self.beginning.buffers)
             self.go_back()
             self.read_optimizers()
         trainer = self._trainer
@@ -358,6 +365,12 @@ class TrainerLoops:
             first.fetched = None
             self.clock.has_moved |= fetcher.fetched != self._trainer.fit_loop.batch_idx + 1
         self.plan_length()
+
+    def between_epochs(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context of the hooks that may move a schedule in a buffer."""
+        if self.is_training():
+            return self._learner.epoch_hooks.watching()
+        return contextlib.nullcontext()
 
     def muted(self) -> contextlib.AbstractContextManager[None]:
         """Return the context in which the hooks of the present epoch run."""

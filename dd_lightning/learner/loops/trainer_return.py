@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from dd_lightning.learner.clock.schedulers import Schedule
 from dd_lightning.learner.loops.trainer_idle import is_kind, is_ours
 from dd_lightning.learner.optimizers import copy_of, set_option
+from dd_lightning.learner.state.epoch_hooks import copies_of_buffers
 
 PLAIN = (bool, int, float, str, type(None))
 KEEP_THEIR_STATE = ("Checkpoint", "ProgressBar", "Timer")  # it is about files, or about the time
@@ -82,6 +83,7 @@ class Beginning:
     def __init__(self, trainer: Any) -> None:
         callbacks = _of_script(trainer)
         self._states = [(callback, _copied(callback.state_dict())) for callback in callbacks]
+        self.buffers = copies_of_buffers(trainer.lightning_module)
         self._phase: Phase | None = None
         self._rates: RateState | None = None
         self._configs: list[Any] = []
@@ -93,9 +95,11 @@ class Beginning:
         self._configs = list(trainer.lr_scheduler_configs)
         self._sizes = {optimizer: len(optimizer.param_groups) for optimizer in trainer.optimizers}
 
-    def note_attributes(self, trainer: Any) -> None:
+    def note_attributes(self, trainer: Any, has_checkpoint: bool) -> None:
         """Remember the phase in which the hooks that begin the training have left the script."""
         self._phase = Phase(trainer.lightning_module, _of_script(trainer))
+        buffers = copies_of_buffers(trainer.lightning_module)
+        self.buffers = buffers | self.buffers if has_checkpoint else buffers
 
     def release_replaced(self, trainer: Any) -> None:
         """Let go of the optimizers if the script has replaced one, so that its memory is free."""

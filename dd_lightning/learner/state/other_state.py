@@ -77,6 +77,7 @@ class OtherState:
         self._awaited: dict[str, Extra] = {}  # the run's averages of tensors that may yet appear
         self._averages: dict[str, Tensor] = {}  # that came after the last step
         self._masks: dict[str, Tensor] = {}  # of pruned weights, as the run stores them
+        self._left: set[str] = set()  # of the layout, at the last look
         self._steps = 0
         self._scans = 0  # of the module, when these had appeared or gone:
         self._appeared_or_gone: set[str] = set()
@@ -158,10 +159,14 @@ class OtherState:
             if not (has_own and self._fits(record))
         }
         taken |= self._due_averages()
-        queues = [name for name, record in theirs.items() if record.why == Why.QUEUE]
-        self._values.keep_queues(queues)
+        self._values.keep_as_run(list(theirs.values()))
+        for name, why in self._values.left.items():
+            if why == Why.SCHEDULE and self._values.passes_epochs:
+                taken.pop(name, None)  # a peer's may be an epoch behind
+            elif why in (Why.SCHEDULE, Why.QUEUE) and not has_own and name in theirs:
+                taken |= {name: tensor_of(theirs[name])} if self._fits(theirs[name]) else {}
         self._values.write_named(taken)
-        self._digests |= {name: self._digest(name) for name in taken}
+        self._digests |= {name: self._digest(name) for name in taken.keys() & self._digests.keys()}
         self._watch = Watch(self._entries.find, self._digests)
 
     def _due_averages(self) -> dict[str, Tensor]:
@@ -243,7 +248,8 @@ class OtherState:
     def after_step(self) -> None:
         """Check every few steps for tensors that have changed or appeared; see `_look`."""
         self._steps += 1
-        if self._steps % LOOK_EVERY == 0 or LOOK_EVERY % self._steps == 0:
+        is_due = self._steps % LOOK_EVERY == 0 or LOOK_EVERY % self._steps == 0
+        if is_due or self._values.left.keys() != self._left:
             if self._awaited and not isinstance(self._values, GroupValues):  # outside a section
                 self._values.write_named(self._due_averages())
             self._look()
@@ -332,9 +338,9 @@ class OtherState:
         if self._scans != self._entries.scans:
             self._scans = self._entries.scans
             self._appeared_or_gone = self._entries.by_name.keys() ^ self._at_start
-        names = self._changed.union(
-            self._appeared_or_gone, self._entries.renamed, self._values.left
-        )
+        self._changed |= self._left.difference(self._values.left)  # these are averaged again
+        self._left = set(self._values.left)
+        names = self._changed.union(self._appeared_or_gone, self._entries.renamed, self._left)
         first = {record.name: record for record in self._first_states}
         for name in self._entries.extra_states.keys() - self._changed_states:
             if self._extra_state(name) != first.get(name):

@@ -43,6 +43,7 @@ class Why:
     RESHAPED = "changed their shape"
     RENAMED = "got another name"
     QUEUE = "are queues"
+    SCHEDULE = "change only between epochs"
     NO_AVERAGE = "have no average (integer, boolean, sparse, complex or infinite)"
     COUNTER = "count batches"
     SETTING = "are kept local by a setting"
@@ -56,7 +57,7 @@ _HAPPENS = {
     Fate.CONSTANT: "they are constant, and the same at all learners",
     Fate.GONE: "the model no longer has them, and an export leaves them out",
 }
-_EXPECTED = (Why.COUNTER, Why.SETTING)  # nobody needs a warning of these
+_EXPECTED = (Why.COUNTER, Why.SCHEDULE, Why.SETTING)  # nobody needs a warning of these
 
 
 class FateReport(SyncerPlugin):

@@ -37,6 +37,7 @@ QUICK = {
     ("GAN by epochs", "slow"),
     ("rate by global_step", "restarted"),
     ("one cycle", "fast"),
+    ("anneals in buffers", "late"),
 }
 
 
@@ -86,7 +87,11 @@ def test_each_step_has_plain_lightnings_rates_phases_and_frozen_layers(play, hab
 @pytest.mark.slow
 @pytest.mark.parametrize("rollback", [None, (60, 15)], ids=["resumed", "and rolled back"])
 @pytest.mark.parametrize(
-    "habit", ["one cycle", "BackboneFinetuning", "GAN by epochs", "fades a loss in", "accumulates"]
+    "habit",
+    [
+        *("one cycle", "BackboneFinetuning", "GAN by epochs", "fades a loss in", "accumulates"),
+        "anneals in buffers",
+    ],
 )
 def test_a_learner_goes_on_from_a_checkpoint_that_the_run_has_left_behind(play, habit, rollback):
     script = functools.partial(HABITS[habit], resumes=True)
@@ -118,6 +123,49 @@ def test_a_late_learner_has_the_first_ones_reference_and_averages_of_trained_wei
     trained = (late.head.weight - built.head.weight).norm()
     for average in (late.average[0].weight, late.shadow["head.weight"]):
         assert (average - built.head.weight).norm() > trained / 3
+
+
+@pytest.mark.parametrize("event", ["resumed", "rolled back", "after the end"])
+def test_missed_epochs_do_not_change_the_runs_weights_a_second_time(play, event):
+    class Shifts(habits.Habit):
+        """Its first step in a place shows whether the hooks on the way have moved the weights."""
+
+        def on_train_epoch_start(self):
+            if 0 < self.current_epoch < 3 and self.machine.run.time.now > 4:
+                self.head.bias.data.add_(100)  # the run is beyond these epochs
+
+        def training_step(self, batch, index):
+            self.phase = self.head.bias.item()
+            return self.loss(batch)
+
+    events = {
+        "resumed": Events(restart_at=5, away=45),
+        "rolled back": Events(rollback=(70, 50)),
+        "after the end": Events(late_by=STEPS + 20),
+    }
+    run = play(functools.partial(Shifts, resumes=event == "resumed"), events[event])
+    assert all(abs(noted.phase) < 1 for index in (0, 1) for _, _, noted in run.rates(index))
+    assert all(abs(last_training(run, index).head.bias.item()) < 1 for index in (0, 1))
+
+
+def test_a_buffer_that_a_hook_initializes_and_steps_then_change_is_averaged(play):
+    class Codebook(habits.Habit):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            self.register_buffer("codes", torch.zeros(4))
+
+        def on_train_epoch_end(self):
+            if self.current_epoch == 0:
+                self.codes.fill_(1)
+
+        def training_step(self, batch, index):
+            if self.current_epoch > 1:
+                self.codes += 1 + self.machine.index
+            return self.loss(batch)
+
+    run = play(Codebook, Events())
+    assert last_training(run, 0).codes.equal(last_training(run, 1).codes)
+    assert [row["fate"] for row in run.rows("fate") if "codes" in row["tensors"]][-1] == "averaged"
 
 
 def test_hooks_of_a_validation_get_a_whole_one_in_each_missed_epoch(play):
@@ -279,6 +327,7 @@ class HuggingFace:
 
         script, model = self, Level()
         first = next(model.parameters())
+        model.register_buffer("beta", torch.tensor(0.0))
 
         class Notes(transformers.TrainerCallback):
             def __init__(self):
@@ -291,9 +340,14 @@ class HuggingFace:
 
             def on_epoch_end(self, *arguments, **parts):
                 self.halvings += 1
+                model.beta += 1
+                if self.halvings == 1 and script.machine is not None:
+                    is_missed = callbacks[1].learner.read_position() > 3 * BATCHES
+                    first.data.add_(100 * is_missed)
 
             def on_step_begin(self, arguments, state, control, **parts):
                 self.seen = [state.global_step, state.epoch, self.halvings, first.requires_grad]
+                self.seen += [model.beta.item(), first.mean().item() > 50]
 
             def on_optimizer_step(self, *arguments, optimizer, **parts):
                 script.rates.append([*self.seen, optimizer.param_groups[0]["lr"]])

@@ -67,6 +67,17 @@ def test_flags_queues_and_counters_are_one_learners(tmp_path):
     assert "2.norm.running_mean" not in result.fates and result.said.count("1.queue") == 1
 
 
+def test_queues_are_known_by_how_they_change(tmp_path):
+    models = pair(s.Memories)
+    result = run(tmp_path, models)
+    got = result.export()[0]
+    for state in (got, *(model.state_dict() for model in models)):
+        for keys in (state["0.negatives"].T, state["0.recent"]):
+            torch.testing.assert_close(keys.norm(dim=1), torch.ones(256))
+    assert result.fates["0.negatives"] == result.fates["0.recent"] == "own"
+    assert "0.centres" not in result.fates
+
+
 def test_what_appears_or_changes_its_shape_reaches_a_new_module(tmp_path):
     models = pair(s.Observer, s.Lazy, s.Pruned)
     result = run(tmp_path, models, steps=12)
