@@ -30,6 +30,7 @@ from dd_lightning.learner.data.preparing import note_own
 from dd_lightning.learner.data.slots import ask_run
 from dd_lightning.learner.errors import CheckpointRefused
 from dd_lightning.learner.options import Options
+from dd_lightning.learner.process.stopping import at_end_of_script
 from dd_lightning.learner.urls import Url
 from dd_lightning.stored.learner_state import migrate_mark
 
@@ -86,14 +87,15 @@ def explain_missing(error: BaseException | None) -> None:
 
 @functools.cache
 def explain_uncaught() -> None:
-    """Apply `explain_missing` to an error that ends the script, as after its training."""
-    show = sys.excepthook
+    """Repeat an error that ends the script, as after its training, if it needs explaining."""
 
-    def explain(kind: type[BaseException], error: BaseException, trace: Any) -> None:
+    def explain(error: BaseException | None) -> None:
+        said = str(error)
         explain_missing(error)
-        show(kind, error, trace)
+        if str(error) != said:
+            print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
 
-    sys.excepthook = explain
+    at_end_of_script(explain)
 
 
 class Places:

@@ -231,14 +231,22 @@ class LearnerHooks(Strategy):
 
     # ------------------------------------------------------------------ beginning
 
+    @property
+    def checkpoint_io(self) -> Any:
+        """The user's plugin, or else one that writes a checkpoint without a copy in memory."""
+        plugin = super().checkpoint_io
+        return StreamedCheckpointIO() if type(plugin) is TorchCheckpointIO else plugin
+
+    @checkpoint_io.setter
+    def checkpoint_io(self, plugin: Any) -> None:
+        self._checkpoint_io = plugin
+
     def _configure_launcher(self) -> None:
         super()._configure_launcher()
         relay_to_spawned_ranks(self.launcher, trainer_end.in_spawned_rank)
 
     def setup_environment(self) -> None:
         """Keep copies of the script from each other's logs, checkpoints and half-made data."""
-        if type(self.checkpoint_io) is TorchCheckpointIO:  # not the user's choice
-            self.checkpoint_io = StreamedCheckpointIO()
         self._only_searches = any(getattr(c, "_early_exit", False) for c in self._trainer.callbacks)
         if takes_part := self._is_fitting and not self._only_searches:
             self._hold_savers()

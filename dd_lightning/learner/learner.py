@@ -208,7 +208,7 @@ class Learner(Pacing):
         other.own_steps = self.own_steps
         other.has_finished = self.has_finished
         other._cannot_join = A_COPY
-        return vars(other) | {"_step_watch": None}
+        return vars(other) | {"_step_watch": None, "epoch_hooks": None}
 
     # ------------------------------------------------------------------ a loop of one's own
 
@@ -940,7 +940,7 @@ class Learner(Pacing):
             if self._uploaded is not None and self.result is None:
                 self._uploaded.warn()
         self._watch.close()
-        self.epoch_hooks = EpochHooks(self._module, self._keep_schedules)  # without its copies
+        self.epoch_hooks.release()
         self._last_state = self.position()
         if error is not None and not self.has_finished and self.own_steps:
             interrupts.keep_state(self.optimizers, self._last_state)

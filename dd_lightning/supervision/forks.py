@@ -199,6 +199,7 @@ def main() -> None:
     except SystemExit as end:
         code = _exit_code(end)
     except BaseException as error:
+        sys.last_exc = error  # as Python does
         sys.excepthook(type(error), error, error.__traceback__)
     finally:
         _leave(code)

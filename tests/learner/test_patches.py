@@ -1,6 +1,8 @@
 """The manual's list of patches is complete, and a plain Trainer notices none."""
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import lightning.pytorch as pl
@@ -40,3 +42,14 @@ def test_plain_trainers_in_a_learners_process_share_their_files(tmp_path, monkey
         )
     assert (trainer.log_dir, trainer.ckpt_path) == (str(tmp_path), str(tmp_path / "out/last.ckpt"))
     assert not list(tmp_path.rglob("*learner*"))
+
+
+@pytest.mark.slow
+def test_the_end_of_a_script_hears_of_its_error_without_an_excepthook():
+    script = (
+        "from dd_lightning.learner.process.stopping import at_end_of_script\n"
+        "at_end_of_script(lambda error: print(repr(error)))\n"
+        "raise KeyError(1)"
+    )
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, timeout=120)
+    assert (done.returncode, done.stdout) == (1, b"KeyError(1)\n")

@@ -15,6 +15,7 @@ from lightning.pytorch.strategies import SingleDeviceStrategy
 from torch.utils.data import DataLoader
 
 from dd_lightning.algorithm.checks import refuse
+from dd_lightning.errors import SettingError
 from dd_lightning.experiment.settings.experiment import Experiment
 from dd_lightning.experiment.settings.phases import (
     OF_BATCH,
@@ -33,6 +34,32 @@ from dd_lightning.learner.data.tar_shards import is_pipeline
 from dd_lightning.own_trainer import own_trainer
 from dd_lightning.settings.nested import value_at
 from dd_lightning.settings.reading import read_struct
+
+
+def length_by_epochs(values: Mapping[str, Any], is_typed: bool) -> int:
+    """Return `trainer.max_steps` for a task with `max_epochs`, whose steps are -1 or the default.
+
+    Args:
+        is_typed: the epochs are on the command line, so they win over the default.
+
+    Raises:
+        SettingError: a file gives more epochs than the steps allow, and may mean either.
+    """
+    given: int = values["trainer"]["max_steps"]
+    try:
+        steps = steps_of_epochs(values)
+    except SettingError:
+        if given == -1:
+            raise
+        return given  # A learner warns if it finds that the two disagree.
+    if given == -1 or is_typed:
+        return steps
+    if steps > given and not values["launcher"].get("resume"):
+        epochs = values["trainer"]["max_epochs"]
+        allowed = f"-1, to train all {steps} steps of trainer.max_epochs={epochs}"
+        fix = f"To end earlier, give trainer.max_steps={given} on the command line."
+        raise refuse("trainer.max_steps", given, allowed, fix)
+    return given
 
 
 def steps_of_epochs(values: Mapping[str, Any]) -> int:

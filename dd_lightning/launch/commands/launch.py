@@ -54,6 +54,7 @@ from dd_lightning.experiment.settings.launcher import ON_CLUSTERS
 from dd_lightning.experiment.settings.loggers import name_aim_experiment
 from dd_lightning.experiment.settings.refusals import check_flags, check_headers, one_line
 from dd_lightning.experiment.settings.site_settings import with_sites
+from dd_lightning.experiment.settings.task import TrainerArguments
 from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.extras import missing_extra
 from dd_lightning.lab.commands.shared_flags import as_settings
@@ -170,11 +171,12 @@ def run_experiment(config: DictConfig) -> Any:
     mask_output(values)
     check_learners(learners, values["learners"], hydra_config.overrides.task)
     as_given = values  # by which a sweep knows its job
-    if _is_given_in_epochs(values):
-        from dd_lightning.experiment.training.epochs import steps_of_epochs  # imports Lightning
+    typed = {word.partition("=")[0].lstrip("+") for word in hydra_config.overrides.task}
+    if _is_given_in_epochs(values, typed):
+        from dd_lightning.experiment.training.epochs import length_by_epochs  # imports Lightning
 
         # The task's settings may refer to this number, so all are resolved again.
-        config.trainer.max_steps = steps_of_epochs(values)
+        config.trainer.max_steps = length_by_epochs(values, "trainer.max_epochs" in typed)
         values = values_of(config)
     if values.get("tokens_per_parameter") and not values["launcher"].get("resume"):
         from dd_lightning.experiment.training.epochs import length_by_size
@@ -206,9 +208,10 @@ def quiet_libraries() -> None:
             logger.setLevel(logging.WARNING)
 
 
-def _is_given_in_epochs(values: dict[str, Any]) -> bool:
+def _is_given_in_epochs(values: dict[str, Any], typed: set[str]) -> bool:
     trainer = values.get("trainer")
-    if not isinstance(trainer, dict) or trainer.get("max_steps") != -1:
+    not_given = (-1,) if "trainer.max_steps" in typed else (-1, TrainerArguments().max_steps)
+    if not isinstance(trainer, dict) or trainer.get("max_steps") not in not_given:
         return False
     epochs = trainer.get("max_epochs")
     return isinstance(epochs, int) and epochs > 0 and "script" not in values["task"]

@@ -20,7 +20,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from types import FrameType, TracebackType
+from types import FrameType
 from typing import Any
 
 from dd_lightning.errors import ExitCode
@@ -151,17 +151,15 @@ class TrainerStop:
 
 def at_end_of_script(end: Callable[[BaseException | None], None]) -> None:
     """Call `end` when this process ends, with the uncaught exception if there was one."""
-    uncaught: list[BaseException] = []
-    show = sys.excepthook
+    earlier = getattr(sys, "last_exc", None)
 
-    def note(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        uncaught.append(error)
-        show(kind, error, trace)
+    def call() -> None:
+        uncaught = getattr(sys, "last_exc", None)
+        end(None if uncaught is earlier else uncaught)
 
-    sys.excepthook = note
     # Not `atexit`: this comes earlier, while thread pools and process groups still work, and it
     # runs in children of `multiprocessing` too.
-    threading._register_atexit(lambda: end(uncaught[-1] if uncaught else None))  # type: ignore[attr-defined]
+    threading._register_atexit(call)  # type: ignore[attr-defined]
 
 
 @dataclass(slots=True)

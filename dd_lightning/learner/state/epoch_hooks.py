@@ -32,8 +32,8 @@ def _small_buffers(module: nn.Module) -> dict[str, Tensor]:
 
 
 def copies_of_buffers(module: nn.Module) -> dict[str, Tensor]:
-    """Return copies of the buffers that are small enough to be schedules, in host memory."""
-    return {name: own.to("cpu", copy=True) for name, own in _small_buffers(module).items()}
+    """Return copies of the buffers that are small enough to be schedules."""
+    return {name: own.clone() for name, own in _small_buffers(module).items()}
 
 
 class EpochHooks:
@@ -65,8 +65,11 @@ class EpochHooks:
 
     def _changed(self) -> dict[str, Tensor]:
         buffers = _small_buffers(self.module) if self._steady else {}
-        now = {name: buffers[name].cpu() for name in self._steady.keys() & buffers.keys()}
-        return {name: own for name, own in now.items() if not torch.equal(own, self._steady[name])}
+        return {
+            name: own
+            for name, own in buffers.items()
+            if name in self._steady and not torch.equal(own, self._steady[name].to(own.device))
+        }
 
     def _note(self, changed: Mapping[str, Tensor]) -> None:
         self._steady |= {name: own.clone() for name, own in changed.items()}
@@ -80,14 +83,14 @@ class EpochHooks:
         fitting = {name: first[name] for name in names if first[name].shape == buffers[name].shape}
         for name, values in fitting.items():
             buffers[name].copy_(values)
-        self._note(fitting)
+        self._note({name: buffers[name] for name in fitting})
 
     def hold(self) -> None:
         """Copy this rank's trained parameters and its buffers to host memory."""
         trained = (entry for entry in self.module.named_parameters() if entry[1].requires_grad)
         entries = (*trained, *self.module.named_buffers())
         own = ((name, local_part(tensor)) for name, tensor in entries if not is_lazy(tensor))
-        self._held = []  # so that memory never holds two copies
+        self.release()  # so that memory never holds two copies
         self._held = [(canonical_name(name), part, part.to("cpu", copy=True)) for name, part in own]
 
     def undo(self, goes_on: bool = False) -> None:
@@ -96,4 +99,8 @@ class EpochHooks:
             if name not in self._schedules:
                 tensor.copy_(values)
         if not goes_on:
-            self._held = []
+            self.release()
+
+    def release(self) -> None:
+        """Free what `hold` has copied."""
+        self._held = []

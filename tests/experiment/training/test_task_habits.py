@@ -158,6 +158,15 @@ def test_a_length_in_epochs_is_that_many_passes_over_the_data(words, steps):
     assert not warnings_of(run)
 
 
+def test_the_default_steps_never_cut_epochs_short():
+    config = configured("algorithm=data_parallel budget.tokens=16 trainer.max_epochs=500")
+    assert OmegaConf.load(launch(config, "run") / "config.yaml").trainer.max_steps == 3000
+    config = configured()
+    config.trainer.max_epochs = 500  # as from a file, which may have given the steps too
+    with pytest.raises(SettingError, match="to train all 3000 steps"):
+        launch(config, "other")
+
+
 def test_the_epochs_of_a_stream_cannot_be_counted():
     with pytest.raises(SettingError, match="has no length"):
         launch(configured("trainer.max_epochs=3 trainer.max_steps=-1", data="Stream"), "run")
@@ -165,10 +174,13 @@ def test_the_epochs_of_a_stream_cannot_be_counted():
 
 def test_what_makes_a_comparison_unfair_is_named_above_the_table(tmp_path):
     average = "+trainer.callbacks.ema._target_=lightning.pytorch.callbacks.WeightAveraging"
+    steps = "trainer.max_steps=1000"
     runs = {
-        "averaged": configured(f"trainer.max_epochs=2 {average}"),
+        "averaged": configured(f"trainer.max_epochs=2 {steps} {average}"),
         "lazy": configured("trainer.max_epochs=2", lazy=True),
-        "cut": configured("trainer.max_epochs=500 algorithm=data_parallel budget.tokens=16"),
+        "cut": configured(
+            f"trainer.max_epochs=500 {steps} algorithm=data_parallel budget.tokens=16"
+        ),
     }
     said = {name: warnings_of(launch(config, f"runs/{name}")) for name, config in runs.items()}
     assert "Set trainer.max_steps=12." in said["averaged"]

@@ -37,7 +37,7 @@ QUICK = {
     ("GAN by epochs", "slow"),
     ("rate by global_step", "restarted"),
     ("one cycle", "fast"),
-    ("anneals in buffers", "late"),
+    ("anneals in buffers", "rolled back"),
 }
 
 

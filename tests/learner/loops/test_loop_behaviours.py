@@ -328,6 +328,7 @@ def test_a_buffers_fate_does_not_depend_on_the_first_batch(classes):
         model.register_buffer(name, torch.zeros(20, 4))
     held = ModelValues(model)
     held.place([[info.name for info in held.infos]])
-    model.prototypes[classes] = model.queue[classes] = 1.0
-    held.after_step()
+    for rows in (classes, [2, 3, 9, 14]):  # after one step, a block of rows may be a queue's
+        model.prototypes[rows] = model.queue[rows] = 1.0
+        held.after_step()
     assert held.read(0).keys() == {"weight", "bias", "prototypes"}
