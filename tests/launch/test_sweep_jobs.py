@@ -34,6 +34,7 @@ from tests.unit.test_launch_sweep import launch, runs  # noqa: F401 (fixtures)
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 
 
+@pytest.mark.aim
 def test_a_job_with_aim_is_named_and_a_new_label_trains_nothing(launch, runs, tmp_path):  # noqa: F811
     launch("experiment=smoke", "logger=aim", "algorithm.outer.lr=choice(0.5)", "seed=2")
     launch("experiment=smoke", "logger=aim", "algorithm.outer.lr=0.5", "seed=2", "study.x_label=a")
