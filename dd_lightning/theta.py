@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from dd_lightning.algorithm.fragments import canonical_name, join_rows, split_name
+from dd_lightning.checksums import is_sound
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.layout import Layout, interleaved
 from dd_lightning.protocol.messages import Extra
@@ -81,17 +82,19 @@ def read_checkpoint(path: str | os.PathLike[str]) -> SyncerCheckpoint:
     Raises:
         ValueError: the file is damaged, or is not a syncer's checkpoint.
     """
-    path = Path(path)
-    loaded = load_checked(path)
+    return _weights_in(load_checked(Path(path)), Path(path))
+
+
+def _weights_in(loaded: Mapping[str, Any], path: Path) -> SyncerCheckpoint:
     # cloned, so that nothing reads through the map once the file is removed
     values = {name: tensor.clone() for name, tensor in loaded["state_dict"].items()}
-    loaded[STATE_KEY]["extra"] = loaded[STATE_KEY]["extra"].clone()
-    kinds = {info["name"]: info["kind"] for info in loaded[STATE_KEY]["layout"]["tensors"]}
+    state = loaded[STATE_KEY] | {"extra": loaded[STATE_KEY]["extra"].clone()}
+    kinds = {info["name"]: info["kind"] for info in state["layout"]["tensors"]}
     return SyncerCheckpoint(
         path,
         {name: tensor for name, tensor in values.items() if kinds[name] in PARAMETERS},
         {name: tensor for name, tensor in values.items() if kinds[name] not in PARAMETERS},
-        loaded[STATE_KEY],
+        state,
     )
 
 
@@ -120,9 +123,9 @@ def put_together(parts: Sequence[SyncerCheckpoint]) -> SyncerCheckpoint:
 
 def read_whole(whole: WholeCheckpoint) -> SyncerCheckpoint:
     """Read the weights in all files of a checkpoint. Raises ValueError."""
-    first = read_checkpoint(whole.path)
-    first.state["core"] = whole.core
-    return _with_parts(first, whole.parts)
+    # It was loaded without a look at its tensors' checksums. `load_checked` names any damage.
+    loaded = whole.contents if is_sound(whole.path) else load_checked(whole.path)
+    return _with_parts(_weights_in(loaded, whole.path), whole.parts)
 
 
 def _with_parts(first: SyncerCheckpoint, files: Sequence[Path]) -> SyncerCheckpoint:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import math
 import re
@@ -52,6 +53,17 @@ def read_core(checkpoint: Path) -> dict[str, Any]:
     Raises:
         ValueError: the file is damaged, or is not a syncer's checkpoint.
     """
+    return copy.deepcopy(_read_core(checkpoint, _identity_of(checkpoint)))
+
+
+def _identity_of(file: Path) -> tuple[int, ...]:
+    stat = file.stat()
+    return stat.st_ino, stat.st_mtime_ns, stat.st_size
+
+
+# torch takes seconds for a file of many tensors, and a command asks about one file several times.
+@functools.lru_cache(maxsize=1)
+def _read_core(checkpoint: Path, _identity: tuple[int, ...]) -> dict[str, Any]:
     try:
         if checkpoint.exists() and not is_sound(checkpoint, with_tensors=False):
             raise ValueError("a checksum does not match")
@@ -73,13 +85,12 @@ def read_history(folder: Path) -> list[CheckpointInfo]:
 
 def describe(checkpoint: Path) -> CheckpointInfo:
     """Return what a checkpoint holds. Raises as `read_core` does."""
-    stat = checkpoint.stat()
-    return _describe(checkpoint, (stat.st_ino, stat.st_mtime_ns, stat.st_size))
+    return _describe(checkpoint, _identity_of(checkpoint))
 
 
 @functools.lru_cache(maxsize=4096)
-def _describe(path: Path, _identity: tuple[int, ...]) -> CheckpointInfo:
-    core = read_core(path)
+def _describe(path: Path, identity: tuple[int, ...]) -> CheckpointInfo:
+    core = _read_core(path, identity)
     return CheckpointInfo(
         path.name,
         core["progress"],
@@ -95,15 +106,14 @@ def _describe(path: Path, _identity: tuple[int, ...]) -> CheckpointInfo:
 def part_names(checkpoint: Path) -> tuple[str, ...]:
     """Return the names of the further syncers' parts of a checkpoint; none if it is unreadable."""
     try:
-        stat = checkpoint.stat()
-        return _part_names(checkpoint, (stat.st_ino, stat.st_mtime_ns, stat.st_size))
+        return _part_names(checkpoint, _identity_of(checkpoint))
     except (ValueError, FileNotFoundError):
         return ()
 
 
 @functools.lru_cache(maxsize=4096)
-def _part_names(checkpoint: Path, _identity: tuple[int, ...]) -> tuple[str, ...]:
-    return tuple(read_core(checkpoint).get("parts", ()))
+def _part_names(checkpoint: Path, identity: tuple[int, ...]) -> tuple[str, ...]:
+    return tuple(_read_core(checkpoint, identity).get("parts", ()))
 
 
 def own_parts(folder: Path) -> list[Path]:
