@@ -261,8 +261,8 @@ def _invert(factor: Tensor, multiply: Products) -> tuple[Tensor, Tensor]:
         inverse[..., columns, columns.stop :] = lower[..., products.BLOCK :, :].mT
         return _symmetric_square(lower)
 
-    first, *others = multiply.each(solve, blocks(factor.shape[-1]))
-    return inverse, sum(others, first)
+    squares: list[Tensor] = list(multiply.each(solve, blocks(factor.shape[-1])))
+    return inverse, sum(squares[1:], squares[0])
 
 
 def _first_columns(factor: Tensor, multiply: Products) -> Tensor:

@@ -124,8 +124,8 @@ class Entries:
     def _walk(self) -> Iterator[tuple[str, Entry]]:
         self.modules = dict(self.module.named_modules(remove_duplicate=False))
         for prefix, owner in self.modules.items():
-            for table in (owner._parameters, owner._modules):
-                (self._tables if table else self._empty).append(table)
+            for members in (owner._parameters, owner._modules):
+                (self._tables if members else self._empty).append(members)
             if owner._buffers:
                 self._with_buffers.append(owner)
             else:
