@@ -123,11 +123,8 @@ TASKS := $(wildcard tests/tasks tests/gpu/test_older_and_newer_torch.py) \
 	$(foreach name,text vision, \
 	$(wildcard tests/unit/test_$(name)*.py))
 NEEDS_DATASETS := tests/learner/data/test_splits.py::test_only_another_split_leaks
-# tests of what came with Lightning 2.6: WeightAveraging, and `weights_only`
-NEWER := weight_averaging or averaged_end or no_plain_values
 FLOORS_INSTALL = $(FLOORS)/bin/python -m pip install --quiet --no-compile $(LOWEST)
-FLOORS_PYTEST := OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest \
-	--hypothesis-profile=quick -m "not slow" -k "not ($(NEWER))"
+FLOORS_PYTEST := OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest --hypothesis-profile=quick -m "not slow"
 
 # The newest transformers would bring the package `kernels`, beside which version 5.0 loads no model.
 # Lightning's CLI calls a method that jsonargparse 5 has removed.

@@ -244,7 +244,7 @@ def remove(path: Path) -> None:
 
 
 def read_with(read: Any, path: Any, weights_only: bool | None) -> dict[str, Any]:
-    """Call a `load_checkpoint`. Those of Lightning 2.5 have no `weights_only`, and unpickle all."""
+    """Call a `load_checkpoint`. That of a script's own plugin may have no `weights_only`."""
     if {"weights_only", "kwargs"} & inspect.signature(read).parameters.keys():
         if weights_only is None and is_distributed(path):
             # This is torch's default. Lightning's own may be to unpickle the metadata of shards.
@@ -253,8 +253,8 @@ def read_with(read: Any, path: Any, weights_only: bool | None) -> dict[str, Any]
         return read(path, weights_only=weights_only)
     if weights_only:
         raise SettingError(
-            "ckpt_weights_only is True, which needs Lightning 2.6; upgrade it, or leave the "
-            "setting out and load only checkpoints that you trust."
+            f"weights_only is True, but {read.__qualname__} has no such argument; add it, or "
+            "leave the setting out and load only checkpoints that you trust."
         )
     return read(path)
 

@@ -408,6 +408,5 @@ HABITS = {
     "EarlyStopping": StopsOnAPlateau,
     "GAN by epochs": Gan,
     "GAN by steps": GanBySteps,
+    "EMAWeightAveraging": LightningsAverage,
 }
-if hasattr(callbacks, "EMAWeightAveraging"):  # from Lightning 2.6 on
-    HABITS["EMAWeightAveraging"] = LightningsAverage

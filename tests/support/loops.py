@@ -9,7 +9,6 @@ same arguments: the module, its batches, the steps, the learner's options, and
 
 from __future__ import annotations
 
-import inspect
 import tempfile
 
 import lightning.pytorch as pl
@@ -90,11 +89,7 @@ def fabric(model, rows, steps, after=nothing, folder=None, **options):
     strategy = FabricStrategy(max_steps=steps, package="lightning.fabric", **options)
     fabric = Fabric(accelerator="cpu", devices=1, strategy=strategy)
     optimizer, scheduler = optimizer_of(model)
-    if "scheduler" in inspect.signature(fabric.setup).parameters:
-        model, optimizer, scheduler = fabric.setup(model, optimizer, scheduler=scheduler)
-    else:  # Lightning 2.5
-        model, optimizer = fabric.setup(model, optimizer)
-        strategy.add_scheduler(scheduler)
+    model, optimizer, scheduler = fabric.setup(model, optimizer, scheduler=scheduler)
     state = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
     if folder is not None and (folder / "last.pt").exists():
         fabric.load(folder / "last.pt", state)

@@ -244,8 +244,8 @@ class FabricStrategy:
     def add_scheduler(self, scheduler: Any, begins_at: int | None = None) -> None:
         """Make a scheduler follow the run. Call this before the scheduler's first step.
 
-        It is for schedulers that were not given to `fabric.setup`, which takes none in Lightning
-        2.5. `begins_at` is as in `Learner.use`.
+        It is for schedulers that were not given to `fabric.setup`. `begins_at` is as in
+        `Learner.use`.
         """
         self._schedulers.append(scheduler)
         self._add_optimizers(begins_at=begins_at)
@@ -253,9 +253,9 @@ class FabricStrategy:
     def setup_module_and_optimizers(
         self, module: nn.Module, optimizers: list[Optimizer], scheduler: Any = None
     ) -> Any:
-        given = [] if scheduler is None else [scheduler]  # Lightning 2.5 takes none
-        self._schedulers += given
-        result = self._inner.setup_module_and_optimizers(module, optimizers, *given)
+        if scheduler is not None:
+            self._schedulers.append(scheduler)
+        result = self._inner.setup_module_and_optimizers(module, optimizers, scheduler)
         self._add_optimizers(*result[1])  # FSDP does not come by `setup_optimizer`
         return result
 
