@@ -6,7 +6,8 @@ All have the same network, of 67 million parameters (`WIDTH=1792` in the environ
 on this machine, and merge it every 8 steps. A step only moves the weights a little, and lasts so
 long that the processors keep up. A run of a quarter of the steps is subtracted, and with it all
 that starts and ends a run. torchft gets an environment of its own, made in the folder (default: a
-temporary one), with the torch of this one, unless this one has it.
+temporary one), with the torch of this one, unless this one has it. torchft has no build for a
+Python above 3.13, so run this script with the Python of `make test-aim`.
 
 With `EXPERTS=1` in the environment, each layer is cut into matrices of 64 by 128.
 """
