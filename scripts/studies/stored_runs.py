@@ -111,8 +111,6 @@ class VersionedRuns(StoredRuns):
     renews = False
 
     def _lacks(self, command: str) -> bool:
-        if "auto_version" in command:  # only release 0.9.0 has these rules
-            return False
         stored = self._rows.get(command)
         return stored is None or (self.renews and stored.get("version") != __version__)
 

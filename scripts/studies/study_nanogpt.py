@@ -4,9 +4,9 @@ python scripts/studies/study_nanogpt.py [--optimizers adamw] [--arms learners] [
 
 Each machine has 3 of the recipe's 12 sequences a step. So data-parallel training is the recipe
 itself, and runs as one process. Every side gets its best learning rate, in factors of two and on
-the first seed. New runs need tiny Shakespeare as input.txt in the current folder, and all of them
-take a core about five hours. Stored runs are not made again, so it can be interrupted.
-With --renew, those of an earlier release are.
+the first seed. At that rate, the two baselines also get Muon's best momentum. New runs need tiny
+Shakespeare as input.txt in the current folder, and all of them take a core about five hours. Stored
+runs are not made again, so it can be interrupted. With --renew, those of an earlier release are.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from benchmark_tables import ABLATIONS_PAGE, NOT_RUN, RESULTS_PAGE, publish, see
 from stored_runs import Overrides, StoredRuns, VersionedRuns
 from study_long_runs import gap_cell
 from study_rates import PLAIN, TUNING_SEED, parser_of
-from tuning import RATE
+from tuning import MUON_MOMENTUM, RATE
 
 from dd_lightning.lab.report import style
 from dd_lightning.lab.report.study import markdown
@@ -32,6 +32,8 @@ STEPS = 2000
 SEEDS = (TUNING_SEED, 1, 2)
 OPTIMIZERS = {"muon": "Muon", "adamw": "AdamW"}
 FIRST_RATE = 0.004
+MOMENTA = (0.6, 0.8, 0.9, 0.95, 0.98)  # of Muon
+USUAL_MOMENTUM = 0.95
 RECIPE = {
     "experiment": "nanogpt",
     "hydra.mode": "RUN",
@@ -67,27 +69,23 @@ def _longer(length: int, *optimizers: str) -> Arm:
     return Arm(title, _alone(length), "alone", (1, 0.5), optimizers, [TUNING_SEED])
 
 
-def _variant(name: str, value: object, seeds: Sequence[int], of: Overrides | None = None) -> Arm:
-    settings = {**(of or {}), name: value}
-    return Arm(f"`{name}={value}`", settings, "learners", optimizers=["adamw"], seeds=seeds)
-
-
 LENGTHS = {"alone": 1, "alone_2x": 2, "alone_4x": 4}  # in multiples of the others' steps
 METHODS = {
     "alone": Arm("one machine", _alone(1)),
     "learners": Arm("four learners", {}),
     "data_parallel": Arm("data-parallel on four", PLAIN),
 }
+BASELINES = ("alone", "data_parallel")
 LONGER = {"alone_2x": _longer(2, "muon"), "alone_4x": _longer(4, *OPTIMIZERS)}
-VERSION_2 = {"algorithm.auto_version": 2}
-VARIANTS = {"two_bits": _variant("algorithm.codec", "int2", seeds=[1])}
-FORMER = {"version_2": Arm("four learners, version 2", VERSION_2, optimizers=["adamw"])}
-FORMER_VARIANTS = {
-    "former_two_bits": _variant("algorithm.codec", "int2", SEEDS[:2], VERSION_2),
-    "twice_h": _variant("algorithm.sync_every", 48, SEEDS[:2], VERSION_2),
-    "former_rule": _variant("algorithm.auto_version", 1, seeds=[1]),
+TWO_BITS = {"algorithm.codec": "int2"}
+EVERY_24 = {"algorithm.sync_every": 24, "algorithm.fragments": 24, "algorithm.codec": "int4"}
+VARIANTS = {
+    "four_bits": Arm("4 bits", EVERY_24, "learners", optimizers=["adamw"]),
+    "two_bits": Arm(
+        "`algorithm.codec=int2`", TWO_BITS, "learners", optimizers=["adamw"], seeds=[1]
+    ),
 }
-ARMS = METHODS | LONGER | VARIANTS | FORMER | FORMER_VARIANTS
+ARMS = METHODS | LONGER | VARIANTS
 
 
 def settings_of(optimizer: str, arm: str) -> dict[str, object]:
@@ -99,8 +97,8 @@ def best_rate(runs: StoredRuns, optimizer: str, name: str) -> float | None:
     arm = ARMS[name]
     if optimizer not in arm.optimizers:
         return None
-    if (optimizer, name) == ("adamw", "learners"):  # their search is not repeated for version 3
-        return best_rate(runs, optimizer, "version_2")
+    if (optimizer, name) == ("adamw", "learners"):  # they are not tuned
+        return best_rate(runs, optimizer, "data_parallel")
     tuned = settings_of(optimizer, name) | {"seed": TUNING_SEED}
     if arm.rate_of is None:
         trials = tuning.search(lambda point: runs.loss(tuned | point), {RATE: FIRST_RATE})
@@ -113,13 +111,41 @@ def best_rate(runs: StoredRuns, optimizer: str, name: str) -> float | None:
     return None if losses.hasnans else float(losses.idxmin())
 
 
+def with_momentum(momentum: float) -> dict[str, object]:
+    return {} if momentum == USUAL_MOMENTUM else {MUON_MOMENTUM: momentum}
+
+
+def momentum_trials(runs: StoredRuns, name: str) -> dict[float, float]:
+    """Return a baseline's loss at each momentum that its search tries, with the best first."""
+    if (rate := best_rate(runs, "muon", name)) is None:
+        return {}
+    tuned = settings_of("muon", name) | {"seed": TUNING_SEED, RATE: rate}
+    trials = tuning.search(
+        lambda point: runs.loss(tuned | with_momentum(point[MUON_MOMENTUM])),
+        {MUON_MOMENTUM: 0.9},
+        space={MUON_MOMENTUM: MOMENTA},
+    )
+    return {point[MUON_MOMENTUM]: loss for loss, point in trials}
+
+
+def best_settings(runs: StoredRuns, optimizer: str, name: str) -> Overrides | None:
+    """Return an arm's settings after its tuning; None until the trials are stored."""
+    if (rate := best_rate(runs, optimizer, name)) is None:
+        return None
+    settings = settings_of(optimizer, name) | {RATE: rate}
+    baseline = ARMS[name].rate_of or name
+    if optimizer != "muon" or baseline not in BASELINES:
+        return settings
+    trials = momentum_trials(runs, baseline)
+    return settings | with_momentum(next(iter(trials))) if trials else None
+
+
 def losses_of(
     runs: StoredRuns, optimizer: str, arm: str, seeds: Sequence[int] = SEEDS
 ) -> pd.Series:
-    """Return the arm's loss at its best learning rate, for each seed that is stored or made."""
-    rate = best_rate(runs, optimizer, arm)
-    seeds = ARMS[arm].seeds or seeds
-    return runs.by_seed(settings_of(optimizer, arm) | {RATE: rate}, seeds if rate else ())
+    """Return the tuned arm's loss, for each seed that is stored or made."""
+    settings = best_settings(runs, optimizer, arm)
+    return runs.by_seed(settings or {}, (ARMS[arm].seeds or seeds) if settings else ())
 
 
 def one_machine(runs: StoredRuns, optimizer: str) -> pd.Series:
@@ -160,7 +186,7 @@ def rates(runs: StoredRuns) -> str:
     """Return the tuning seed's loss at each learning rate that was tried, with the best in bold."""
     rows = []
     for optimizer, title in OPTIMIZERS.items():
-        for name, arm in (METHODS | LONGER | FORMER).items():
+        for name, arm in (METHODS | LONGER).items():
             if (best := best_rate(runs, optimizer, name)) is None:
                 continue
             row = {"run": f"{title}, {arm.title}"}
@@ -174,9 +200,22 @@ def rates(runs: StoredRuns) -> str:
     return markdown(shown) if rows else NOT_RUN
 
 
-def variants(
-    runs: StoredRuns, seeds: Sequence[int], names: Sequence[str] = ("learners", *VARIANTS)
-) -> str:
+def momenta(runs: StoredRuns) -> str:
+    """Return the tuning seed's loss at each of Muon's momenta that a baseline has tried."""
+    trials = {name: momentum_trials(runs, name) for name in BASELINES}
+    if not all(trials.values()):
+        return NOT_RUN
+    tried = sorted({momentum for losses in trials.values() for momentum in losses})
+    rows = []
+    for name, losses in trials.items():
+        cells = {momentum: f"{loss:.3f}" for momentum, loss in losses.items()}
+        best = next(iter(cells))
+        cells[best] = f"**{cells[best]}**"
+        rows.append({"run": ARMS[name].title} | {str(at): cells.get(at, "") for at in tried})
+    return markdown(rows)
+
+
+def variants(runs: StoredRuns, seeds: Sequence[int], names: Sequence[str] = tuple(VARIANTS)) -> str:
     """Return a row for each of these arms with AdamW, beside the first."""
     usual = losses_of(runs, "adamw", names[0], seeds)
     rows = []
@@ -185,7 +224,7 @@ def variants(
         run = settings_of("adamw", name) | {RATE: best_rate(runs, "adamw", name)}
         sent = [runs.figures(run | {"seed": seed})["bytes"] for seed in losses.index]
         row = {
-            "setting": "the default" if name == "learners" else ARMS[name].title,
+            "setting": ARMS[name].title,
             "traffic": f"{max(sent) / 1e6:.0f} MB" if sent else NOT_RUN,
             "loss": seeds_cell(losses),
             "gap to the first": "" if name == names[0] else gap_cell(losses, usual),
@@ -199,9 +238,7 @@ def published(runs: StoredRuns, seeds: Sequence[int] = SEEDS) -> dict[tuple[Path
     return {
         (RESULTS_PAGE, "nanogpt"): headline(runs, seeds),
         (ABLATIONS_PAGE, "learning rates"): rates(runs),
-        (ABLATIONS_PAGE, "version 2"): variants(
-            runs, seeds, [*FORMER, "learners", *FORMER_VARIANTS]
-        ),
+        (ABLATIONS_PAGE, "momenta"): momenta(runs),
         (RESULTS_PAGE, "variants"): variants(runs, seeds),
     }
 

@@ -1,6 +1,6 @@
 """Does the default outer step lose to a shorter or a longer one anywhere?
 
-python scripts/studies/study_outer_step.py --text input.txt [--cases muon] [--show] [--publish]
+python scripts/studies/study_outer_step.py --text input.txt [--cases muon] [--show]
 
 The tasks are those of `study_tasks.py`. Each outer step gets its best inner learning rate on the
 first seed, within sixteen times the task's. It also runs at the rate that is best for one machine,
@@ -11,41 +11,32 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import NamedTuple
 
-import pandas as pd
 import study_tasks as tasks
 import tuning
-from benchmark_tables import ABLATIONS_PAGE, NOT_RUN, publish, seeds_cell
+from benchmark_tables import NOT_RUN
 from stored_runs import Overrides, StoredRuns, VersionedRuns
-from study_long_runs import gap_cell
-from study_nanogpt import VERSION_2
 from study_rates import PLAIN, parser_of
-from study_versions import RESULTS, SEEDS
 from tuning import OUTER_MOMENTUM, OUTER_RATE
 
 from dd_lightning.lab.report.study import markdown
 
-SHORTER = "a gain of √M"
-DEFAULT = "the default"
-LONGER = "1.4 times the default"
-OUTER_STEPS = {SHORTER: VERSION_2, DEFAULT: {}, LONGER: {OUTER_RATE: 1.4, OUTER_MOMENTUM: "auto"}}
+RESULTS = tasks.RESULTS.with_name("outer_step_runs.jsonl")
+SEEDS = (1, 2, 3)
+OUTER_STEPS: dict[str, Overrides] = {
+    "0.7 times the default": {OUTER_RATE: 0.7, OUTER_MOMENTUM: "auto"},
+    "the default": {},
+    "1.4 times the default": {OUTER_RATE: 1.4, OUTER_MOMENTUM: "auto"},
+}
 
 
 class Case(NamedTuple):
-    """A task for four learners with AdamW, unless its `settings` say otherwise.
-
-    Attributes:
-        is_lengthened: whether the default has a gain above √M in it.
-        seeds: how many of the seeds compare those two gains.
-    """
+    """A task for four learners with AdamW, unless its `settings` say otherwise."""
 
     title: str
     task: tasks.Task
     settings: Overrides
-    is_lengthened: bool = True
-    seeds: int = len(SEEDS)
 
     def run(self, arm: Overrides, rate: float, seed: int = SEEDS[0]) -> dict[str, object]:
         return {**self.task.run(tasks.LEARNERS, rate, seed), **self.settings, **arm}
@@ -64,15 +55,13 @@ TEXT = replace(tasks.TASKS["text"], steps=480, rate=0.008)
 OFTEN = {"algorithm.sync_every": 6, "algorithm.fragments": 6}  # for many merges in few steps
 CASES = {
     "adamw": Case("AdamW", TEXT, {}),
-    "muon": Case("Muon", TEXT, {"task.module.optimizer.kind": "muon"}, is_lengthened=False),
+    "muon": Case("Muon", TEXT, {"task.module.optimizer.kind": "muon"}),
     "large_batch": Case("eight times the batch", replace(TEXT, batch_size=32), {}),
     "sixteen": Case(
-        "sixteen learners", replace(TEXT, steps=360, rate=0.016), OFTEN | {"learners": 16}, seeds=1
+        "sixteen learners", replace(TEXT, steps=360, rate=0.016), OFTEN | {"learners": 16}
     ),
     "captions": Case("vision-language", replace(tasks.TASKS["captions"], steps=240), OFTEN),
-    "fine_tuning": Case(
-        "short fine-tuning", replace(tasks.TASKS["lora"], rate=0.001), {}, is_lengthened=False
-    ),
+    "fine_tuning": Case("short fine-tuning", replace(tasks.TASKS["lora"], rate=0.001), {}),
 }
 
 
@@ -89,57 +78,23 @@ def grid(runs: StoredRuns, names: Sequence[str] = tuple(CASES)) -> str:
         tuned = {"case": case.title, "inner rate": "its best"}
         untuned = {"case": "", "inner rate": "one machine's"}
         for title, arm in OUTER_STEPS.items():
-            if title == SHORTER and not case.is_lengthened:
-                tuned[title] = untuned[title] = "as the default"
-                continue
             tuned[title] = _loss_cell(runs, case, arm, case.best_rate(runs, arm))
             untuned[title] = _loss_cell(runs, case, arm, one_machines_rate)
         rows += [tuned, untuned]
     return markdown(rows)
 
 
-def seeds_table(
-    runs: StoredRuns, names: Sequence[str] = tuple(CASES), seeds: Sequence[int] = SEEDS
-) -> str:
-    """Return the default beside a gain of √M, each at its best rate, where the two differ."""
-    rows = []
-    for case in (CASES[name] for name in names if CASES[name].is_lengthened):
-        losses = {}
-        for title in (SHORTER, DEFAULT):
-            rate = case.best_rate(runs, OUTER_STEPS[title])
-            found = {
-                seed: runs.loss(case.run(OUTER_STEPS[title], rate, seed)) if rate else None
-                for seed in seeds[: case.seeds]
-            }
-            losses[title] = pd.Series(found, dtype=float).dropna()
-        row = {"case": case.title} | {title: seeds_cell(losses[title]) for title in losses}
-        rows.append(row | {"gap": gap_cell(losses[DEFAULT], losses[SHORTER])})
-    return markdown(rows) if rows else ""
-
-
-def published(runs: StoredRuns) -> dict[tuple[Path, str], str]:
-    """Return the manual's tables, by their page and their mark on it."""
-    return {
-        (ABLATIONS_PAGE, "outer steps"): grid(runs),
-        (ABLATIONS_PAGE, "seeds of outer steps"): seeds_table(runs),
-    }
-
-
 def main() -> None:
     parser = parser_of(__doc__, SEEDS)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     tasks.add_data_options(parser)
-    parser.add_argument("--publish", action="store_true", help="write the tables into the manual")
     given = parser.parse_args()
     if not given.show and "fine_tuning" in given.cases:
         tasks.prepare(tasks.TEXTS, tasks.write_texts, given.text)
     if not given.show and "captions" in given.cases:
         tasks.prepare(tasks.PAIRS, tasks.write_pairs, given.photos)
     runs = VersionedRuns(given.folder / RESULTS.name, trains=not given.show)
-    print(grid(runs, given.cases), seeds_table(runs, given.cases, given.seeds), sep="\n")
-    if given.publish:
-        runs.trains = False
-        publish(published(runs))
+    print(grid(runs, given.cases))
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-import study_versions as versions
+import study_intervals as intervals
 from stored_runs import StoredRuns, command_of, train
 from study_rates import PLAIN, TASKS
 
@@ -65,7 +65,7 @@ def test_two_learners_at_a_low_rate_end_below_one_plain_trainer():
 
 @pytest.mark.timeout(900)
 def test_a_stored_run_of_the_default_repeats():
-    given = versions.CASES["two_bits"].run(seed=1)
-    stored = StoredRuns(versions.RESULTS, trains=False).loss(given)
+    given = intervals.CASES["adamw"].cell(24) | {"seed": 1}
+    stored = StoredRuns(intervals.RESULTS, trains=False).loss(given)
     # Another CPU rounds differently, which acts like another seed.
     assert train(command_of(given)) == pytest.approx(stored, rel=0.02)

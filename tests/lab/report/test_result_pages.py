@@ -3,12 +3,11 @@
 import pandas as pd
 import pytest
 import study_continents as continents
+import study_intervals as intervals
 import study_long_runs as long_runs
 import study_nanogpt as nanogpt
-import study_outer_step as outer_step
 import study_tasks as tasks
 import study_unequal_sites as unequal
-import study_versions as versions
 from benchmark_tables import (
     ABLATIONS_PAGE,
     NOT_RUN,
@@ -32,13 +31,8 @@ def test_the_pages_of_the_three_continents():
         assert table in page.read_text() and NOT_RUN not in table
 
 
-def test_the_page_of_the_versions():
-    table = versions.table(StoredRuns(versions.RESULTS, trains=False))
-    assert table in ABLATIONS_PAGE.read_text() and NOT_RUN not in table
-
-
-def test_the_page_of_the_outer_steps():
-    tables = outer_step.published(StoredRuns(versions.RESULTS, trains=False))
+def test_the_page_of_the_intervals():
+    tables = intervals.published(StoredRuns(intervals.RESULTS, trains=False))
     for (page, _), table in tables.items():
         assert table in page.read_text() and NOT_RUN not in table
 
