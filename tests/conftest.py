@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from hydra._internal.sources_registry import SourcesRegistry
 from hydra.core.plugins import Plugins
-from hypothesis import HealthCheck, given, settings, strategies
+from hypothesis import HealthCheck, settings
 
 from tests import suites
 from tests.integration.conftest import prepared_text, simulate, syncer  # noqa: F401 - for all folders
@@ -111,7 +111,4 @@ def pytest_configure() -> None:
 
 def pytest_collection_finish() -> None:
     """The garbage collector need not look through all that was imported, again and again."""
-    # At its first run, Hypothesis asks the collector what holds its random generator. Under
-    # Python 3.14 that holder would be frozen and so be invisible, which draws a warning.
-    given(strategies.none())(lambda _: None)()
     gc.freeze()
