@@ -491,16 +491,18 @@ class Churn:
         """Each apply discards the steps that were made while the fragment travelled.
 
         That is one step, unless links are thin. Over a third of a round would be kept. Rounds may
-        wait for the thinnest link, which counts only as far as the toy has seen steps discarded.
+        wait for the thinnest link and for the hops to a further syncer, which count only as far as
+        the toy has seen steps discarded.
         """
 
         def discarded(transfer_s, every=self.sync_every):
             return self.steps * min(1 / 3, max(1, 2 * transfer_s) / every)
 
         least = discarded(min(machine.spec.transfer for machine in self.sites.values()))
-        most = discarded(self.strict.slowest_s)
+        slowest_s = self.strict.slowest_s + 4 * self.syncer.hop_of(1)  # pull, merge and both ways
+        most = discarded(slowest_s)
         if self.syncer.config.algorithm.halves_interval:  # twice as many applies
-            most = discarded(self.strict.slowest_s, self.sync_every / 2)
+            most = discarded(slowest_s, self.sync_every / 2)
         return self.steps - max(least, min(most, float(self.strict.discarded.max())))
 
     def said(self, words):

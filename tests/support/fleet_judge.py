@@ -99,6 +99,9 @@ class StrictJudge:
         held = sums(churn.syncer.theta)
         least = churn.budget or churn.least_training
         most = (churn.budget or churn.steps * churn.step) + self.last_commit
+        if churn.budget:  # which the fragments meet on average
+            by_timing = self.discarded - self.discarded.mean()
+            held = held + by_timing.clamp(-least / churn.sync_every, least / churn.sync_every)
         assert least - self.usual <= held.min() and held.max() <= most + self.usual, (
             f"the fragments hold {held.round().tolist()}, and not {least:.0f} to {most:.0f}"
         )
