@@ -673,7 +673,8 @@ class Learner(Pacing):
         if session.syncers:  # only rank 0 has any
             tensors = session.syncers[0].join.tensors
             is_first = self._earlier is None
-            training = Training(module, optimizers, tensors, algorithm, is_first, self._say)
+            found = session.syncers[0].values.set_by_script
+            training = Training(module, optimizers, tensors, algorithm, is_first, self._say, found)
             self._watch.add_checks(training)
         self.counter = StepCounter(
             TokenCounter(self._bare, adapter.options.tokens),

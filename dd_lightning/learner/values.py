@@ -43,6 +43,7 @@ from dd_lightning.learner.state.entries import Entries, is_plain, stepped_by
 from dd_lightning.learner.state.located import Located, Locator, in_place
 from dd_lightning.learner.state.masters import MasterCopies
 from dd_lightning.learner.state.sample import rounded_sample, sample_of, spread
+from dd_lightning.learner.state.set_by_script import SetByScript
 from dd_lightning.learner.transfers import (
     CPU,
     Accelerator,
@@ -106,6 +107,7 @@ class ModelValues:
         self._changed: dict[str, Late] = {}  # whether they have, where it was asked
         self._blocks: dict[str, list[int]] = {}  # new rows at each look, of what may be queues
         self.passes_epochs = False
+        self.set_by_script = SetByScript()
         self._as_written: dict[str, Tensor] = {}  # samples of frozen parameters that have come
         self._moved: dict[str, Late] = {}  # whether they differ from that, where it was asked
         self._by_size: dict[tuple[str, ...], list[str]] = {}  # of the first merges
@@ -258,6 +260,11 @@ class ModelValues:
     def num_fragments(self) -> int:
         """That this syncer has."""
         return len(self._fragments)
+
+    def unstepped_records(self, fragment: int) -> tuple[Extra, ...]:
+        """Return the records that exempt parameters in a fragment's next upload from the outer
+        step."""
+        return self.set_by_script.records(fragment, self._fragments[fragment])
 
     @property
     def covered(self) -> set[str]:

@@ -65,6 +65,7 @@ from dd_lightning.protocol.safeguards.guard import Guard
 from dd_lightning.stored.checkpoint import FORMAT, STATE_KEY
 from dd_lightning.syncer.candidates import Candidate, screen, size_of
 from dd_lightning.syncer.own_work import by_shares, fit_own_work, start_of_work
+from dd_lightning.syncer.set_by_script import average_in_place, set_by_script
 from dd_lightning.theta import stored_extra
 from dd_lightning.transport.copies import Copies
 from dd_lightning.transport.extra import merge_extra
@@ -280,7 +281,12 @@ class Merger:
             apart = cache(lambda: self._measure_apart(job, everyone, bundles))
             weighty, compared = fit_own_work(weighty, compared, job, self._algorithm, apart)
             weighty = by_shares(weighty, self._algorithm)
-            merged = self._merged(weighty, compared, context, bundles)
+            unstepped = set.intersection(
+                *(set_by_script(c.contribution, parameters) for c in weighty)
+            )
+            merged = self._merged(weighty, compared, context, bundles, unstepped)
+            averaged = {name: parameters[name] for name in unstepped}
+            merged.gradients.update(average_in_place(averaged, weighty, optimizer))
             _, agreement, cosine, outer_norm = merged
             gradients = _rejoined(merged.gradients, self._bundles[job.fragment], bundles)
             if self._algorithm.outer.get("momentum") == AUTO:
@@ -342,8 +348,11 @@ class Merger:
             return len(bundles_of({name: contribution.values[name] for name in bundle.names})) == 1
 
         found = []
+        trained = self.theta.parameters[job.fragment]
+        alone = set().union(*(set_by_script(sent, trained) for sent in job.contributions))
         for bundle in self._bundles[job.fragment]:
-            stays = can_share and all(is_one(sent, bundle) for sent in job.contributions)
+            stays = can_share and alone.isdisjoint(bundle.names)
+            stays = stays and all(is_one(sent, bundle) for sent in job.contributions)
             found += [bundle] if stays else bundle.apart()
         return sorted(found, key=lambda bundle: bundle.names[0])
 
@@ -426,12 +435,13 @@ class Merger:
         compared: Mapping[str, Tensor],
         context: MergeContext,
         bundles: Sequence[Bundle],
+        unstepped: set[str],
     ) -> MergedFragment:
         merged = merge_fragment(
             [one.moves for one in candidates],
             [one.contribution.weight for one in candidates],
             self._rule,
-            self.theta.layout.averaged,
+            self.theta.layout.averaged.union(unstepped),
             compared=compared,
             threads=self._threads,
             context=context,

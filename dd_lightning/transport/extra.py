@@ -17,7 +17,7 @@ from torch import Tensor
 
 from dd_lightning.algorithm import weighted_average
 from dd_lightning.protocol.messages import Extra
-from dd_lightning.protocol.model.fates import MOST_EXTRA_BYTES, Fate
+from dd_lightning.protocol.model.fates import MOST_EXTRA_BYTES, SET_BY_SCRIPT, Fate
 
 CHUNK = 1 << 18  # elements that `digest_of` takes at a time
 BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by bytes of an element
@@ -87,7 +87,8 @@ def merge_extra(
     sent: defaultdict[str, list[tuple[Extra, float]]] = defaultdict(list)
     for records, weight in zip(uploads, weights, strict=True):
         for record in records:
-            sent[record.name].append((record, weight))
+            if record.why not in SET_BY_SCRIPT:  # which concerns only this merge
+                sent[record.name].append((record, weight))
     merged = dict(kept)
     for name, senders in sent.items():
         first = senders[0][0]

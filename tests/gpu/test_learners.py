@@ -69,15 +69,14 @@ class FromFirstBatch(Net):
         return super().training_step(batch, index)
 
 
-def warnings_of_the_first_pass():
-    with syncer() as running:
+def bias_after_a_short_outer_step():
+    with syncer(outer={"lr": 0.01, "momentum": 0.0}) as running:
         fit(FromFirstBatch())
-        return {one["text"] for one in running.events("warning") if "first step" in one["text"]}
+        return running.parameters()["net.0.bias"]
 
 
-def test_a_parameter_that_the_first_batch_overwrites_is_named(gpus):
-    (warning,) = gpus.run(warnings_of_the_first_pass)
-    assert "(net.0.bias)" in warning
+def test_a_parameter_that_the_first_batch_overwrites_is_taken_as_it_is(gpus):
+    assert gpus.run(bias_after_a_short_outer_step).tolist() == pytest.approx([5.0] * 7, abs=1)
 
 
 def around_boundaries(wrap):

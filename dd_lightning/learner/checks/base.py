@@ -11,6 +11,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from dd_lightning.learner.checks.guard import guarded
+from dd_lightning.learner.state.set_by_script import SetByScript
 from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import MOST_REMARK_CHARACTERS, Message, Remark, TensorInfo
 
@@ -30,6 +31,7 @@ class Training:
     algorithm: AlgorithmConfig
     is_first: bool  # this process has not trained in the run before
     say: Callable[[Message], None]  # sends to the syncer
+    set_by_script: SetByScript  # for the uploads to name
 
     def warn(self, text: str) -> None:
         """Log a warning, and add it to the run's warnings."""

@@ -256,12 +256,12 @@ class OtherState:
 
     def snapshot(self, fragment: int) -> Snapshot:
         """Copy the records that are uploaded with a contribution to this fragment."""
+        unstepped = self._values.unstepped_records(fragment)
         if not self._reported[fragment]:
-            return tuple
+            return lambda: unstepped
         now = (self._fate_now(record.name) for record in self._reported[fragment])
-        return self._snapshot(
-            [record for record in now if record], MOST_EXTRA_BYTES, MOST_EXTRA_BYTES
-        )
+        found = [record for record in now if record]
+        return self._snapshot([*found, *unstepped], MOST_EXTRA_BYTES, MOST_EXTRA_BYTES)
 
     def apply(self, theirs: Sequence[Extra], is_finished: bool) -> None:
         """Write the averaged tensors that arrived with a fragment into the module.

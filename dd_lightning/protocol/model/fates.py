@@ -48,6 +48,12 @@ class Why:
     COUNTER = "count batches"
     SETTING = "are kept local by a setting"
     NO_TENSOR = "are extra state of a module"
+    NO_GRADIENT = "get no gradient"
+    INITIALIZED = "were set by the first forward pass"
+
+
+# A record with such a reason exempts a trained parameter from the outer step of one merge.
+SET_BY_SCRIPT = (Why.NO_GRADIENT, Why.INITIALIZED)
 
 
 _HAPPENS = {
@@ -57,6 +63,7 @@ _HAPPENS = {
     Fate.CONSTANT: "they are constant, and the same at all learners",
     Fate.GONE: "the model no longer has them, and an export leaves them out",
 }
+_PLAIN = ((Fate.MERGED, ""), (Fate.AVERAGED, Why.INITIALIZED))
 _EXPECTED = (Why.COUNTER, Why.SCHEDULE, Why.SETTING)  # nobody needs a warning of these
 
 
@@ -74,7 +81,7 @@ class FateReport(SyncerPlugin):
     def heard(self, extra: Sequence[Extra]) -> None:
         """Report the fates in an upload's records that have not been reported yet."""
         for record in extra:
-            is_plain = record.fate == Fate.MERGED and not record.why
+            is_plain = (record.fate, record.why) in _PLAIN
             is_known = (record.name, record.fate, record.why) in self._known
             if is_plain or is_known or record.fate not in _HAPPENS:
                 continue

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, Subset
 
-from dd_lightning.learner.checks import first_pass, guard, last_weights, outsiders, unsaved
+from dd_lightning.learner.checks import guard, last_weights, outsiders, set_by_script, unsaved
 from dd_lightning.learner.counting import TokenCounter
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loaders import length_of
@@ -93,8 +93,9 @@ def test_any_loader_is_trained_on(train, caplog, make, failures):
 @pytest.mark.parametrize(
     ("owner", "name"),
     [
-        (first_pass.FirstPass, "_samples"),
-        (first_pass.FirstPass, "_compare"),
+        (set_by_script.FirstPass, "_samples"),
+        (set_by_script.FirstPass, "_compare"),
+        (set_by_script.NoGradient, "_look_for_gradients"),
         (last_weights.Trail, "after_merges"),
         (last_weights.Trail, "_is_replaced"),
         (last_weights.Uploaded, "_sample"),

@@ -1,6 +1,7 @@
-"""Notices trained parameters that the first forward pass overwrites, as ActNorm does.
+"""Finds the parameters of an optimizer that the script sets itself, as ActNorm and an EMA do.
 
-The run has its first weights by then, so the outer optimizer takes the jump for an update.
+Such a change is no update, so the outer optimizer must not lengthen it. The uploads name these
+parameters, and the syncer averages them.
 """
 
 from __future__ import annotations
@@ -13,24 +14,17 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from dd_lightning.errors import some_names
 from dd_lightning.learner.checks.base import Check, Closure, Training
-from dd_lightning.learner.state.entries import Entries, is_plain
-from dd_lightning.learner.state.sample import (
-    copied_sample,
-)
-from dd_lightning.learner.transfers import LateRow
+from dd_lightning.learner.shards import is_dtensor
+from dd_lightning.learner.state.entries import Entries, held_by, is_plain
+from dd_lightning.learner.state.sample import copied_sample, spread
+from dd_lightning.learner.transfers import Late, LateRow
 from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import TensorInfo
 
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 LEAST_JUMP = 0.1  # of a tensor's norm; smaller changes, as from rounding, are ignored
-OVERWRITTEN = (
-    "trained parameters changed before the optimizer's first step ({names}): initialized from the "
-    "first batch, clipped or masked? The outer optimizer takes that for an update, and scales it "
-    "by lr / (1 - momentum). Do it once before `fit`, `fabric.setup` or `with Learner`, for "
-    "example with a forward pass."
-)
+WATCHED = 16  # of the parameters that have no gradient
 
 
 def with_outer_step(tensors: Iterable[TensorInfo], algorithm: AlgorithmConfig) -> Iterator[str]:
@@ -52,7 +46,7 @@ class FirstPass(Check):
 
     def __init__(self, training: Training) -> None:
         module = training.module
-        self._warn = training.warn
+        self._found = training.set_by_script
         names = with_outer_step(training.tensors, training.algorithm)
         self._entries = Entries(module)
         tables = (
@@ -93,16 +87,14 @@ class FirstPass(Check):
             jumps = (torch.stack(list(samples.values())) - then).norm(dim=1)
             self._has_jumped[tuple(samples)] = LateRow(jumps > LEAST_JUMP * then.norm(dim=1))
 
-    def after_merges(self) -> None:
-        """Warn of overwritten parameters, once the device has finished all comparisons."""
+    def after_step(self) -> None:
+        """Note the overwritten parameters, once the device has finished all comparisons."""
         self._before = {}
         if not all(answer.has_come for answer in self._has_jumped.values()):
             return
-        answers = self._has_jumped
-        self._has_jumped = {}
-        jumped = (itertools.compress(names, answer.value) for names, answer in answers.items())
-        if names := list(itertools.chain(*jumped)):
-            self._warn(OVERWRITTEN.format(names=some_names(names, 4)))
+        while self._has_jumped:
+            names, answer = self._has_jumped.popitem()
+            self._found.initialized.update(itertools.compress(names, answer.value))
 
     def _samples(self, names: Iterable[str]) -> Iterator[tuple[str, Tensor]]:
         for name in names:
@@ -113,3 +105,66 @@ class FirstPass(Check):
                 and not self._entries.by_name[name].is_pinned
             ):
                 yield name, copied_sample(parameter)
+
+
+class NoGradient(Check):
+    """Follows the parameters that have never had a gradient, in an optimizer whose others have.
+
+    A few of them are compared across each step. Once one has changed, all count as set by the
+    script, each until its first gradient. FSDP1's flattened parameters are left out.
+    """
+
+    subject = "the parameters without a gradient"
+
+    def __init__(self, training: Training) -> None:
+        self._found = training.set_by_script
+        entries = Entries(training.module).by_name
+        names = {
+            id(entry.tensor): name
+            for name in with_outer_step(training.tensors, training.algorithm)
+            if (entry := entries.get(name)) and is_plain(entry.tensor)
+            if is_dtensor(entry.tensor) or not entry.is_pinned
+        }
+        # A loop may clear an optimizer's gradients before any event sees them.
+        self._unseen = [
+            (
+                optimizer,
+                {names[key]: held for key, held in held_by([optimizer]).items() if key in names},
+            )
+            for optimizer in training.optimizers
+        ]
+        self._idle: dict[str, Tensor] = {}
+        self._before: dict[str, Tensor] = {}
+        self._have_changed: dict[str, Late] = {}
+        self._are_set = False
+
+    def before_step(self, closure: Closure | None) -> Closure | None:
+        self._look_for_gradients()
+        return closure
+
+    def after_step(self) -> None:
+        """Compare the samples from before this step, which no merge has changed since."""
+        self._look_for_gradients()
+        for name in self._before.keys() & self._idle.keys() - self._have_changed.keys():
+            now = copied_sample(self._idle[name])
+            if now.shape == self._before[name].shape:
+                self._have_changed[name] = Late((now != self._before[name]).any())
+        for name in [name for name, answer in self._have_changed.items() if answer.has_come]:
+            self._are_set |= bool(self._have_changed.pop(name).value) and name in self._idle
+        if self._are_set:
+            self._found.without_gradient = self._idle.keys()
+
+    def after_merges(self) -> None:
+        watched = [] if self._are_set else spread(list(self._idle), WATCHED)
+        self._before = {name: copied_sample(self._idle[name]) for name in watched}
+
+    def _look_for_gradients(self) -> None:
+        unseen = self._unseen
+        self._unseen = []
+        for optimizer, held in unseen:
+            if any(weight.grad is not None for weight in held.values()):
+                self._idle |= {n: w for n, w in held.items() if not optimizer.state.get(w)}
+            else:
+                self._unseen.append((optimizer, held))
+        for name in [name for name, weight in self._idle.items() if weight.grad is not None]:
+            del self._idle[name]
