@@ -148,6 +148,7 @@ class Attachment:
                 config.timeouts.round,
                 deltas=self.comm.codec.sends_deltas,
                 buffers=self.values.buffers,
+                set_by_script=self.values.changed_by_script,
                 step=self.join.step,
             )
             if welcome.position is not None:

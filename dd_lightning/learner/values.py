@@ -261,10 +261,22 @@ class ModelValues:
         """That this syncer has."""
         return len(self._fragments)
 
+    def changed_by_script(self, names: Collection[str]) -> list[str]:
+        """Return those of these parameters that no optimizer changes, such as a target network's.
+
+        The next step would not repeat such a change, so a merge must not overwrite it.
+        """
+        found = self.set_by_script.among(names)
+        if self._at_first_frozen:
+            moving = (name for name in names if name not in self._frozen)
+            frozen = (name for name in moving if split_name(name)[0] in self._at_first_frozen)
+            found += [name for name in frozen if not self._held(name).requires_grad]
+        return found
+
     def unstepped_records(self, fragment: int) -> tuple[Extra, ...]:
         """Return the records that exempt parameters in a fragment's next upload from the outer
         step."""
-        return self.set_by_script.records(fragment, self._fragments[fragment])
+        return self.set_by_script.records(self._fragments[fragment])
 
     @property
     def covered(self) -> set[str]:

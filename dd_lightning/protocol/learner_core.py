@@ -12,7 +12,7 @@ rules.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
@@ -261,6 +261,7 @@ class LearnerCore:
     Args:
         deltas: the codec encodes differences, so the values they are taken from are kept.
         buffers: names of the tensors that are buffers.
+        set_by_script: picks the tensors whose changes since a merged upload outlast an apply.
         step: inner steps done, over all processes that this learner's state was carried through.
     """
 
@@ -270,6 +271,7 @@ class LearnerCore:
     round_timeout_s: float = 60.0
     deltas: bool = False
     buffers: frozenset[str] = frozenset()
+    set_by_script: Callable[[Collection[str]], Collection[str]] = lambda _: ()
     step: int = 0
     odometer: int = 0
     epoch: int = 0
@@ -609,10 +611,13 @@ class LearnerCore:
         state.settle(message.merged_upto, self.step, self.odometer)
         tokens_before, settled, is_reload = state.tokens, state.merged_round, state.reload
         fresh = not self.loaded or state.reload
+        is_ordinary = not (mode or fresh)
         keeps_buffers = not mode and self._keeps_buffers(state.version, message.version)
         mode, state.has_kept = mode or self._mode(state, message), message.keep
         state.is_rounded = is_rounded(message.payload)
-        self._write(index, state, arrived, "overwrite" if fresh else mode, keeps_buffers)
+        has_ours = settled == message.round and state.base is not None
+        written = self.set_by_script(arrived) if is_ordinary and has_ours else ()
+        self._write(index, state, arrived, "overwrite" if fresh else mode, keeps_buffers, written)
         state.version, state.merged_round, state.reload = message.version, None, False
         state.applied_round, state.contents = message.round, message.contents
         if state.last_sent is not None and state.last_sent.header.key <= message.round:
@@ -651,10 +656,11 @@ class LearnerCore:
         came: Tensors,
         mode: str,
         keeps_buffers: bool = False,
+        written: Collection[str] = (),
     ) -> None:
         """Put a fragment into the module by the apply mode, and count what is left of our own work.
 
-        overwrite: Θ as it is. What we did since our snapshot is lost.
+        overwrite: Θ as it is. What we did since our snapshot is lost, except in `written`.
         rebase: Θ plus what we did since `base`. Nothing is lost.
         mix: α of our own values and 1 − α of Θ. The share of our work that is not kept is lost.
         """
@@ -678,7 +684,11 @@ class LearnerCore:
             # rounded up: a token that is kept was trained in some step; without tokens, no step
             state.steps = -int(-self.algorithm.mix_alpha * state.steps // 1) if state.tokens else 0
         else:
-            self._put(index, mode, arrived)
+            kept = {}
+            if written and state.base is not None:
+                base = {name: state.base[name] for name in written if name in state.base}
+                kept = rebased(values.own(index), values.near(base), arrived) if base else {}
+            self._put(index, mode, kept or arrived)
             state.steps = state.tokens = 0
         if not self._keeps_base:
             state.base = None

@@ -182,7 +182,8 @@ class RunReader(Observer):
         """The tensors that the outer optimizer does not merge, by their last fate."""
         names: dict[tuple[str, str], list[str]] = {}
         for name, fate in sorted(self._fates.items()):
-            names.setdefault(fate, []).append(name)
+            if fate != ("merged", ""):
+                names.setdefault(fate, []).append(name)
         rows = [{"fate": fate, "why": why, "tensors": names[fate, why]} for fate, why in names]
         return {"not_merged": rows} if rows else {}
 

@@ -246,9 +246,10 @@ class Merger:
             self._rule = rule_of(job)
         before, theta = self.published[job.fragment], self.theta.fragment(job.fragment)
         parameters, values = self.theta.parameters[job.fragment], before.values
-        bundles = self._bundles_of(job)
+        unstepped = set_by_script(job.contributions, parameters)
+        bundles = self._bundles_of(job, unstepped)
         everyone, rejected = self._candidates(job, bundles)
-        compared = self._compare(everyone, bundles)
+        compared = self._compare(everyone, bundles, unstepped)
         findings = screen(self.guard, job, everyone, values, self._sync_every, before.version[1])
         rejected |= {learner: one.reason for learner, one in findings.items()}
         evidence = tuple((learner, one.evidence) for learner, one in findings.items())
@@ -278,12 +279,9 @@ class Merger:
             for parameter in () if job.keeps_momentum else parameters.values():
                 optimizer.state.pop(parameter, None)  # an absent buffer is one of zeros
         elif weighty:
-            apart = cache(lambda: self._measure_apart(job, everyone, bundles))
+            apart = cache(lambda: self._measure_apart(job, everyone, bundles, unstepped))
             weighty, compared = fit_own_work(weighty, compared, job, self._algorithm, apart)
             weighty = by_shares(weighty, self._algorithm)
-            unstepped = set.intersection(
-                *(set_by_script(c.contribution, parameters) for c in weighty)
-            )
             merged = self._merged(weighty, compared, context, bundles, unstepped)
             averaged = {name: parameters[name] for name in unstepped}
             merged.gradients.update(average_in_place(averaged, weighty, optimizer))
@@ -335,7 +333,7 @@ class Merger:
             return KEPT_CHANGES
         return KEPT_VERSIONS - 1 if self._codec.sends_deltas or self._keep_versions() else 0
 
-    def _bundles_of(self, job: Merge) -> list[Bundle]:
+    def _bundles_of(self, job: Merge, unstepped: set[str]) -> list[Bundle]:
         """Return the bundles in which a job's contributions are merged.
 
         Tensors stay apart if the rule or the codec needs that, or if their dtypes differ.
@@ -348,10 +346,8 @@ class Merger:
             return len(bundles_of({name: contribution.values[name] for name in bundle.names})) == 1
 
         found = []
-        trained = self.theta.parameters[job.fragment]
-        alone = set().union(*(set_by_script(sent, trained) for sent in job.contributions))
         for bundle in self._bundles[job.fragment]:
-            stays = can_share and alone.isdisjoint(bundle.names)
+            stays = can_share and unstepped.isdisjoint(bundle.names)
             stays = stays and all(is_one(sent, bundle) for sent in job.contributions)
             found += [bundle] if stays else bundle.apart()
         return sorted(found, key=lambda bundle: bundle.names[0])
@@ -373,7 +369,9 @@ class Merger:
                 candidates.append(Candidate(one, trained, moves, of_unfrozen, rest))
         return candidates, rejected
 
-    def _compare(self, candidates: list[Candidate], bundles: Sequence[Bundle]) -> dict[str, Tensor]:
+    def _compare(
+        self, candidates: list[Candidate], bundles: Sequence[Bundle], unstepped: set[str]
+    ) -> dict[str, Tensor]:
         """Inner products of all outer gradients, by bundle and parameter; sets their norms."""
         if not candidates:
             return {}
@@ -382,19 +380,26 @@ class Merger:
             moves = [one.moves[bundle.names[0]] for one in candidates]
             found = products_in(bundle, moves, self._threads, compiled=self._codec.is_compiled)
             compared[bundle.names[0]] = found
-        squares = sum(matrices.sum(0).diag() for matrices in compared.values())
+        # What the script has set may be of any size, as long as it is finite.
+        squares = sum(
+            matrices.sum(0).diag() * (name not in unstepped) for name, matrices in compared.items()
+        )
         for index, one in enumerate(candidates):
             one.norm = math.sqrt(float(squares[index])) if compared else 0.0
         return compared
 
     def _measure_apart(
-        self, job: Merge, candidates: list[Candidate], bundles: Sequence[Bundle]
+        self,
+        job: Merge,
+        candidates: list[Candidate],
+        bundles: Sequence[Bundle],
+        unstepped: set[str],
     ) -> None:
         apart = [lone for bundle in bundles for lone in bundle.apart()]
         if len(apart) > len(bundles):
             apart.sort(key=lambda lone: lone.names)
             again, _ = self._candidates(job, apart)
-            self._compare(again, apart)
+            self._compare(again, apart, unstepped)
             for candidate, measured in zip(candidates, again, strict=True):
                 candidate.norm = measured.norm
 

@@ -16,9 +16,9 @@ from dd_lightning.protocol.model.fates import SET_BY_SCRIPT
 from dd_lightning.syncer.candidates import Candidate
 
 
-def set_by_script(contribution: Contribution, parts: Iterable[str]) -> set[str]:
-    """Return those of these parameters, or of their rows, that get no outer step by this upload."""
-    records = contribution.header.payload.extra
+def set_by_script(contributions: Iterable[Contribution], parts: Iterable[str]) -> set[str]:
+    """Return those of these parameters or rows that any upload exempts from the outer step."""
+    records = (record for sent in contributions for record in sent.header.payload.extra)
     names = {record.name for record in records if record.why in SET_BY_SCRIPT}
     return {part for part in parts if split_name(part)[0] in names} if names else set()
 

@@ -174,3 +174,11 @@ def test_a_scale_without_links_is_a_warning() -> None:
 def test_reversed_twice_is_the_same() -> None:
     link = Link(rtt_ms=1, up_mbit_s=2, down_mbit_s=3, jitter_ms=4, tcp="bbr")
     assert link.reversed().reversed() == link != link.reversed()
+
+
+def test_a_links_own_directions_win_over_the_default_bandwidth():
+    given = {"default": {"mbit_s": 100}, "a-b": {"rtt_ms": 80, "up_mbit_s": 5}}
+    whole = {"a-b": {"rtt_ms": 80, "up_mbit_s": 5, "down_mbit_s": 100}}
+    assert WanProfile.from_config(config(links=given)) == WanProfile.from_config(
+        config(links=whole)
+    )

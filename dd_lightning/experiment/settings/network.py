@@ -323,11 +323,13 @@ def _read_links(
             raise SettingError(
                 f"{where}: this pair is given twice; one entry holds both directions."
             )
-        values = {"tcp": tcp, **default, **(own or {})}
-        if "mbit_s" in values:
-            if "up_mbit_s" in values or "down_mbit_s" in values:
-                raise SettingError(f"{where}: give mbit_s, or up_mbit_s and down_mbit_s, not both.")
-            values["up_mbit_s"] = values["down_mbit_s"] = values.pop("mbit_s")
+        values = {"tcp": tcp}
+        for place, given in (("network.links.default", default), (where, own or {})):
+            if "mbit_s" in given and given.keys() & {"up_mbit_s", "down_mbit_s"}:
+                raise SettingError(f"{place}: give mbit_s, or up_mbit_s and down_mbit_s, not both.")
+            values |= given
+            if "mbit_s" in values:
+                values["up_mbit_s"] = values["down_mbit_s"] = values.pop("mbit_s")
         links[pair] = read_struct(Link, values, f"{where}.")
     for name in default:
         if all(name in (own or {}) for own in config.values()):

@@ -63,16 +63,16 @@ class Trail(Check):
         self._shapes = self._present_shapes()
         self._addresses: list[int] = []
         self._views: list[Tensor] = []
-        self._now = self._sample()
+        self._now = self._at_boundary = self._sample()
         self._step: tuple[Tensor, Tensor] | None = None  # before the last one, and after it
 
     def after_step(self) -> None:
-        before = self._now
+        """A step with several optimizers is measured from its start, since each moves only some."""
         self._now = self._sample()
-        self._step = before, self._now
+        self._step = self._at_boundary, self._now
 
     def after_merges(self) -> None:
-        self._now = self._sample()
+        self._now = self._at_boundary = self._sample()
 
     @property
     def is_replaced(self) -> bool:

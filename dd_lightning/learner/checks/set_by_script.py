@@ -111,7 +111,8 @@ class NoGradient(Check):
     """Follows the parameters that have never had a gradient, in an optimizer whose others have.
 
     A few of them are compared across each step. Once one has changed, all count as set by the
-    script, each until its first gradient. FSDP1's flattened parameters are left out.
+    script, each until its first gradient, and as initialized then. FSDP1's flattened
+    parameters are left out.
     """
 
     subject = "the parameters without a gradient"
@@ -135,36 +136,59 @@ class NoGradient(Check):
         ]
         self._idle: dict[str, Tensor] = {}
         self._before: dict[str, Tensor] = {}
-        self._have_changed: dict[str, Late] = {}
+        self._have_changed: list[Late] = []
+        self._trained: set[str] = set()  # since the last comparison that found no change
         self._are_set = False
 
     def before_step(self, closure: Closure | None) -> Closure | None:
-        self._look_for_gradients()
-        return closure
+        """Compare after the forward pass, which may be the closure's, and before the update."""
+        self._compare()
+        if closure is None or not self._before:
+            return closure
+
+        def compared(*args: Any, **kwargs: Any) -> Any:
+            loss = closure(*args, **kwargs)
+            self.run(self._compare)
+            return loss
+
+        return compared
 
     def after_step(self) -> None:
-        """Compare the samples from before this step, which no merge has changed since."""
+        """Compare once more, since the script may write after the optimizer's step."""
         self._look_for_gradients()
-        for name in self._before.keys() & self._idle.keys() - self._have_changed.keys():
-            now = copied_sample(self._idle[name])
-            if now.shape == self._before[name].shape:
-                self._have_changed[name] = Late((now != self._before[name]).any())
-        for name in [name for name, answer in self._have_changed.items() if answer.has_come]:
-            self._are_set |= bool(self._have_changed.pop(name).value) and name in self._idle
+        self._compare()
+        while self._have_changed and self._have_changed[0].has_come:
+            self._are_set |= bool(self._have_changed.pop(0).value)
         if self._are_set:
             self._found.without_gradient = self._idle.keys()
+            self._found.initialized |= self._trained
+        if not self._have_changed:
+            self._trained = set()
+
+    def _compare(self) -> None:
+        """Ask whether the samples from before this step still hold, and then look for gradients."""
+        for name in self._before.keys() & self._idle.keys():
+            now = copied_sample(self._idle[name])
+            if now.shape == self._before[name].shape:
+                self._have_changed.append(Late((now != self._before[name]).any()))
+        self._look_for_gradients()
 
     def after_merges(self) -> None:
         watched = [] if self._are_set else spread(list(self._idle), WATCHED)
         self._before = {name: copied_sample(self._idle[name]) for name in watched}
 
     def _look_for_gradients(self) -> None:
+        for name in [name for name, weight in self._idle.items() if weight.grad is not None]:
+            del self._idle[name]
+            self._trained.add(name)
         unseen = self._unseen
         self._unseen = []
         for optimizer, held in unseen:
             if any(weight.grad is not None for weight in held.values()):
-                self._idle |= {n: w for n, w in held.items() if not optimizer.state.get(w)}
+                self._idle |= {
+                    name: weight
+                    for name, weight in held.items()
+                    if weight.grad is None and not optimizer.state.get(weight)
+                }
             else:
                 self._unseen.append((optimizer, held))
-        for name in [name for name, weight in self._idle.items() if weight.grad is not None]:
-            del self._idle[name]

@@ -49,7 +49,7 @@ class Why:
     SETTING = "are kept local by a setting"
     NO_TENSOR = "are extra state of a module"
     NO_GRADIENT = "get no gradient"
-    INITIALIZED = "were set by the first forward pass"
+    INITIALIZED = "were set before their first gradient"
 
 
 # A record with such a reason exempts a trained parameter from the outer step of one merge.
@@ -63,7 +63,6 @@ _HAPPENS = {
     Fate.CONSTANT: "they are constant, and the same at all learners",
     Fate.GONE: "the model no longer has them, and an export leaves them out",
 }
-_PLAIN = ((Fate.MERGED, ""), (Fate.AVERAGED, Why.INITIALIZED))
 _EXPECTED = (Why.COUNTER, Why.SCHEDULE, Why.SETTING)  # nobody needs a warning of these
 
 
@@ -81,7 +80,10 @@ class FateReport(SyncerPlugin):
     def heard(self, extra: Sequence[Extra]) -> None:
         """Report the fates in an upload's records that have not been reported yet."""
         for record in extra:
-            is_plain = (record.fate, record.why) in _PLAIN
+            if record.why == Why.INITIALIZED:
+                self._trained(record.name)
+                continue
+            is_plain = record.fate == Fate.MERGED and not record.why
             is_known = (record.name, record.fate, record.why) in self._known
             if is_plain or is_known or record.fate not in _HAPPENS:
                 continue
@@ -89,6 +91,12 @@ class FateReport(SyncerPlugin):
                 self._say_at_merge = self.run.merges + len(self.run.versions) + 1
             self._known.add((record.name, record.fate, record.why))
             self._unsaid[record.fate, record.why].append(record.name)
+
+    def _trained(self, name: str) -> None:
+        """Take back that a tensor gets no gradient."""
+        if (said := (name, Fate.AVERAGED, Why.NO_GRADIENT)) in self._known:
+            self._known.remove(said)
+            self._unsaid[Fate.MERGED, ""].append(name)
 
     def after_event(self, now: float) -> None:
         if self._unsaid and self.run.merges >= self._say_at_merge:
@@ -99,7 +107,7 @@ class FateReport(SyncerPlugin):
         self._unsaid = defaultdict(list)
         for (fate, why), names in unsaid.items():  # a tensor's last fate is written last
             self.run.write_row("fate", fate=fate, why=why, tensors=sorted(names))
-            if fate == Fate.CONSTANT or why == Why.COUNTER:
+            if fate == Fate.CONSTANT or why == Why.COUNTER or (fate, why) == (Fate.MERGED, ""):
                 continue
             subject = f"tensors that {why}" if why else "tensors"
             text = f"{subject} ({some_names(names)}): {_HAPPENS[fate]}"

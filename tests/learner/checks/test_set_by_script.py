@@ -148,17 +148,17 @@ def test_a_parameter_gets_the_outer_step_again_once_it_is_trained(tmp_path):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 
     def learner(address):
-        with Learner(model, optimizer, syncer=address, learner="0", max_steps=3) as one:
+        with Learner(model, optimizer, syncer=address, learner="0", max_steps=15) as one:
             while not one.done:
                 loss = model(torch.eye(3))["loss"]
-                (loss + (model.unused.bias.sum() if one.steps == 2 else 0)).backward()
+                (loss + (model.unused.bias.sum() if one.steps in (2, 13) else 0)).backward()
                 optimizer.step()
                 optimizer.zero_grad()
                 one.step()
 
     before = values(model)
     exported, _ = alone(tmp_path, learner, outer=HALF).export()
-    torch.testing.assert_close(exported["unused.bias"], before["unused.bias"] - 0.005)
+    torch.testing.assert_close(exported["unused.bias"], before["unused.bias"] - 0.01 - 0.005)
 
 
 def test_two_learners_with_the_default_momentum_move_a_counter_as_one_machine_does(tmp_path):
@@ -178,3 +178,65 @@ def test_two_learners_with_the_default_momentum_move_a_counter_as_one_machine_do
     run = run_over_sockets(tmp_path, SyncerConfig.load({"learners": 2}), learner(0), learner(1))
     count = Result(tmp_path, [], run).export()[0]["net.count"]
     assert count.min() > 75 and count.max() < 180  # a merge overwrites the steps during its travel
+
+
+class Targets(Net):
+    """At the 30th batch, the script sets tensors that it may train from then on."""
+
+    def __init__(self, kind):
+        super().__init__()
+        zeros = (torch.nn.Parameter(torch.zeros(8), kind != "frozen") for _ in range(24))
+        self.targets, self.kind, self.batches = torch.nn.ParameterList(zeros), kind, 0
+
+    def forward(self, x):
+        self.batches += 1
+        time.sleep(0.02)
+        for target in self.targets if self.batches == 30 else ():
+            target.data.fill_(50.0)
+        loss = super().forward(x)["loss"]
+        if self.kind == "trained" and self.batches >= 30:
+            loss = loss + 1e-3 * (torch.stack([*self.targets]) - 50).square().sum()
+        return {"loss": loss}
+
+
+@pytest.mark.parametrize("kind", ["frozen", "idle", "trained"])
+def test_a_single_write_survives_the_guard_and_the_merges_on_their_way(tmp_path, kind):
+    def learner(address):
+        plain(Targets(kind), Rows(0), 80, syncer=address, learner=0)
+
+    result = Result(tmp_path, [], run_over_sockets(tmp_path, SyncerConfig.load({}), learner))
+    exported, _ = result.export()
+    for index in range(24):
+        assert exported[f"net.targets.{index}"].tolist() == pytest.approx([50] * 8, abs=1)
+    assert (result.fates.get("net.targets.0") == "averaged") == (kind != "trained")
+
+
+def test_a_write_after_the_second_optimizers_step_is_no_swap_of_the_weights(tmp_path):
+    class Module(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.automatic_optimization = False
+            self.critic = torch.nn.Parameter(torch.zeros(64))
+            self.average = torch.nn.Parameter(torch.zeros(64))
+            self.generator = torch.nn.Parameter(torch.zeros(2))  # too small to be followed
+
+        def configure_optimizers(self):
+            groups = [self.critic], [self.generator, self.average]
+            return [torch.optim.SGD(group, lr=0.1) for group in groups]
+
+        def training_step(self, batch, batch_idx):
+            for optimizer, weight in zip(
+                self.optimizers(), (self.critic, self.generator), strict=True
+            ):
+                self.manual_backward(-weight.sum())
+                optimizer.step()
+                optimizer.zero_grad()
+            self.average.data += 0.1
+
+    def learner(address):
+        strategy = DecoupledDiLoCoStrategy(address, learner="0")
+        pl.Trainer(**QUIET, strategy=strategy, max_steps=12).fit(Module(), loader(rows=40))
+
+    exported, _ = alone(tmp_path, learner).export("--merged")
+    for name in ("critic", "average"):
+        assert exported[name].tolist() == pytest.approx([0.6] * 64)
