@@ -235,6 +235,15 @@ def cpu_s(process: subprocess.Popen[str]) -> float:
     return used.user + used.system
 
 
+def wait_until_it_listens(process: subprocess.Popen[str]) -> None:
+    """Wait for a helper's imports, whose time varies by more than its work takes."""
+    until_s = time.monotonic() + LIMIT_S
+    while not psutil.Process(process.pid).net_connections():
+        if process.poll() is not None or time.monotonic() > until_s:
+            raise SystemExit(f"{process.args!r} has not begun to listen.")
+        time.sleep(0.1)
+
+
 def measure_torchft(folder: Path, steps: int, quick: bool = False) -> Iterator[Cost]:
     """DiLoCo and Streaming DiLoCo; the helper is the lighthouse."""
     programs = make_environment(folder)
@@ -247,9 +256,11 @@ def measure_torchft(folder: Path, steps: int, quick: bool = False) -> Iterator[C
         environment = {"TORCHFT_LIGHTHOUSE": f"http://{address}", "FRAGMENTS": str(fragments)}
         environment |= THEIRS
         with helper([*command, str(REPLICAS)]) as lighthouse:
+            wait_until_it_listens(lighthouse)
+            before = cpu_s(lighthouse)
             used = cpu_of_replicas(python, with_torchft, steps, environment)
             merged = REPLICAS * MODEL_GB * (steps // EVERY)
-            yield Cost(f"torchft, {name}", used, cpu_s(lighthouse), merged)
+            yield Cost(f"torchft, {name}", used, cpu_s(lighthouse) - before, merged)
 
 
 def measure_ours(folder: Path, steps: int, quick: bool = False) -> Iterator[Cost]:

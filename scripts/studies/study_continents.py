@@ -126,24 +126,11 @@ def headline(runs: StoredRuns, seeds: Sequence[int]) -> str:
     return markdown(rows)
 
 
-def tuning_table(runs: StoredRuns) -> str:
-    """Return a row for each trial of the rivals that have several."""
-    rows = []
-    for method, trials in TRIALS.items():
-        for name, settings in trials.items() if len(trials) > 1 else ():
-            run = runs.figures({**settings, "seed": TUNING_SEED})
-            row = {"method": TITLES[method], "trial": name}
-            row["loss"] = f"{run['loss']:.3f}" if run else NOT_RUN
-            rows.append(row | {"time": f"{run['seconds']:,.0f} s" if run else NOT_RUN})
-    return markdown(rows)
-
-
 def published(runs: StoredRuns, seeds: Sequence[int] = SEEDS) -> dict[tuple[Path, str], str]:
     """Return the manual's tables, by their page and their mark on it."""
     return {
         (HOME / "README.md", "continents"): headline(runs, seeds),
         (RESULTS_PAGE, "continents"): headline(runs, seeds),
-        (RESULTS_PAGE, "trials"): tuning_table(runs),
     }
 
 

@@ -182,24 +182,6 @@ def headline(runs: StoredRuns, seeds: Sequence[int]) -> str:
     return markdown(rows)
 
 
-def rates(runs: StoredRuns) -> str:
-    """Return the tuning seed's loss at each learning rate that was tried, with the best in bold."""
-    rows = []
-    for optimizer, title in OPTIMIZERS.items():
-        for name, arm in (METHODS | LONGER).items():
-            if (best := best_rate(runs, optimizer, name)) is None:
-                continue
-            row = {"run": f"{title}, {arm.title}"}
-            for rate in tuning.SPACE[RATE]:
-                loss = runs.loss(settings_of(optimizer, name) | {RATE: rate, "seed": TUNING_SEED})
-                bold = "**" if rate == best else ""
-                row[str(rate)] = "" if loss is None else f"{bold}{loss:.3f}{bold}"
-            rows += [row] if any(list(row.values())[1:]) else []
-    used = {column for row in rows for column in row if row[column]}
-    shown = [{column: row[column] for column in row if column in used} for row in rows]
-    return markdown(shown) if rows else NOT_RUN
-
-
 def momenta(runs: StoredRuns) -> str:
     """Return the tuning seed's loss at each of Muon's momenta that a baseline has tried."""
     trials = {name: momentum_trials(runs, name) for name in BASELINES}
@@ -237,7 +219,6 @@ def published(runs: StoredRuns, seeds: Sequence[int] = SEEDS) -> dict[tuple[Path
     """Return the manual's tables, by their page and their mark on it."""
     return {
         (RESULTS_PAGE, "nanogpt"): headline(runs, seeds),
-        (ABLATIONS_PAGE, "learning rates"): rates(runs),
         (ABLATIONS_PAGE, "momenta"): momenta(runs),
         (RESULTS_PAGE, "variants"): variants(runs, seeds),
     }

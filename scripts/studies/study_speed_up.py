@@ -1,6 +1,6 @@
 """How much sooner do 2, 4, 8 and 16 machines reach a loss than one tuned machine?
 
-python scripts/studies/study_speed_up.py [--parts short long] [--seeds 1 2 3] [--show] [--publish]
+python scripts/studies/study_speed_up.py [--parts short] [--seeds 1 2 3] [--show] [--publish]
 
 Learners with the default algorithm face data-parallel training on the benchmark's task. Stored runs
 are not made again; give another --folder to repeat them.
@@ -22,9 +22,9 @@ from benchmark_tables import (
     with_speed_up,
     write_into,
 )
-from stored_runs import Overrides, StoredRuns, TimedRuns
+from stored_runs import Overrides, StoredRuns, VersionedRuns
 from study_rates import parser_of
-from tuning import LOW_DECAY, MUON_MOMENTUM, RATE
+from tuning import MUON_MOMENTUM, RATE
 
 from dd_lightning.lab.report import style
 from dd_lightning.lab.report.stored_rows import benchmark_file
@@ -33,7 +33,6 @@ from dd_lightning.lab.report.study import markdown
 RESULTS = tuning.RESULTS.with_name("speed_up_runs.jsonl")
 MACHINES = (2, 4, 8, 16)
 BATCH_SIZE = 8
-STEPS = 480
 STEP_S = 0.25
 LEARNERS = "learners"
 DATA_PARALLEL = "data-parallel"
@@ -58,7 +57,7 @@ class Arm:
     def measure(self, folder: Path, seeds: Sequence[int], trains: bool) -> pd.DataFrame:
         """Return a row for each seed whose run is stored or made."""
         trials = StoredRuns(folder / tuning.RESULTS.name, trains)
-        runs = TimedRuns(folder / RESULTS.name, trains)
+        runs = VersionedRuns(folder / RESULTS.name, trains)
         given = {**COMMON, **self.settings}
         rows = []
         found = tuning.search(lambda at: trials.loss(given | tuning.TUNING | at), {RATE: self.rate})
@@ -75,15 +74,11 @@ class Part:
 
     Attributes:
         arms: by the number of machines and the method.
-        one_machine: its runs of several lengths, if the benchmark's do not suffice.
-        has_muon: whether the benchmark's runs of one machine belong to them.
         step_s: the seconds of a step, to which the times of one machine are scaled.
     """
 
     title: str
     arms: Mapping[tuple[int, str], Arm]
-    one_machine: Sequence[Arm] = ()
-    has_muon: bool = True
     step_s: float = STEP_S
 
 
@@ -95,14 +90,7 @@ def _muon(method: str, machines: int) -> dict[str, object]:
     return {"method": "data_parallel_muon", **batch, MUON_MOMENTUM: 0.8}
 
 
-def _alone_with_adamw(length: int) -> Arm:
-    steps = {"trainer.max_steps": length * STEPS}
-    return Arm({"method": "data_parallel", "learners": 1, **steps, **LOW_DECAY}, 0.008)
-
-
 _FOUR = {"method": "decoupled_muon", MUON_MOMENTUM: 0.8}
-_LONG = {"trainer.max_steps": 4 * STEPS, MUON_MOMENTUM: 0.9, **LOW_DECAY}
-_LONGEST_ALONE = {"method": "one_machine_8x", MUON_MOMENTUM: 0.95, **LOW_DECAY}
 _OCEANS = {"network": "three_continents", "simulate.parameters": 1e9, "simulate.step_s": 1}
 PARTS = {
     "short": Part(
@@ -120,23 +108,7 @@ PARTS = {
         },
         step_s=1,
     ),
-    "long": Part(
-        "four times the steps",
-        {(count, LEARNERS): Arm(_FOUR | _LONG, 0.016, {"learners": count}) for count in (4, 16)},
-        [Arm(_LONGEST_ALONE, 0.008, {"trainer.max_steps": 16 * STEPS})],
-    ),
-    "adamw": Part(
-        "AdamW on all sides",
-        {
-            (4, LEARNERS): Arm({"method": "decoupled"}, 0.032, {"learners": 4}),
-            (16, LEARNERS): Arm({"method": "decoupled", "learners": 16}, 0.016),
-        },
-        [_alone_with_adamw(length) for length in (2, 4, 8)],
-        has_muon=False,
-    ),
 }
-# The single machine of "adamw" is poorly tuned, which flatters that part's speed-ups.
-PUBLISHED = ("short", "continents", "long")
 
 
 def measure(
@@ -144,15 +116,13 @@ def measure(
     machines: Sequence[int],
     seeds: Sequence[int],
     trains: bool,
-    parts: Sequence[str] = PUBLISHED,
+    parts: Sequence[str] = tuple(PARTS),
 ) -> pd.DataFrame:
     """Return a row for each run, with its speed-up."""
     found = []
     for name in parts:
         part = PARTS[name]
-        lengths = [arm.measure(folder, seeds, trains) for arm in part.one_machine]
-        of_benchmark = [one_machine_in(benchmark_file())] if part.has_muon else []
-        alone = pd.concat([*lengths, *of_benchmark])
+        alone = one_machine_in(benchmark_file()).copy()
         alone["training_seconds"] *= part.step_s / STEP_S
         for (count, method), arm in part.arms.items():
             if count in machines and len(runs := arm.measure(folder, seeds, trains)):
@@ -197,7 +167,7 @@ def draw(runs: pd.DataFrame, file: Path) -> None:
 def main() -> None:
     parser = parser_of(__doc__, [1, 2, 3])
     parser.add_argument("--machines", type=int, nargs="+", default=MACHINES)
-    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PUBLISHED))
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--publish", action="store_true", help="write the pages and the picture")
     given = parser.parse_args()
     print(table(measure(given.folder, given.machines, given.seeds, not given.show, given.parts)))

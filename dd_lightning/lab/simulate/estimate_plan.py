@@ -26,8 +26,8 @@ from dd_lightning.protocol.status import SPARSE_FACTOR
 
 # By the number of equal learners: how many times as fast as one machine they reached a loss in our
 # benchmark, from the worst seed to the best. A test holds this to the table of the results.
-SPEED_UPS = {2: (1.2, 1.7), 4: (1.7, 2.3), 8: (2.5, 3.3), 16: (3.5, 3.8)}
-NANOGPT_SPEED_UP = 3.5  # of four learners with Muon on that larger model, in the best seed
+SPEED_UPS = {2: (1.2, 1.6), 4: (1.8, 2.4), 8: (2.4, 3.1), 16: (3.6, 3.9)}
+NANOGPT_SPEED_UP = 3.6  # of four learners with Muon on that larger model, in the best seed
 MOST_H = 24  # up to which these speed-ups have been measured, with the preset `auto`
 TWO_BITS = "auto_int2"
 TWO_BITS_COST = "+2.1 % (one seed)"  # in loss, as study_nanogpt.py has measured it

@@ -148,8 +148,7 @@ def measure(folder):
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_a_run_repeats_exactly_and_is_no_worse_than_its_stored_row(tmp_path):
-    """The stored row is of 0.7.0, which had another model of the links and a shorter update in
-    1 bit. It may also be from a CPU that rounds differently, which acts like another seed."""
+    """The stored row may be from a CPU that rounds differently, which acts like another seed."""
     loss, *costs = measure(tmp_path / "first")
     assert measure(tmp_path / "second") == [loss, *costs]
     stored_loss, *stored_costs = measures_in(benchmark_file())
