@@ -24,6 +24,7 @@ from dd_lightning.protocol.messages import TensorInfo
 
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 LEAST_JUMP = 0.1  # of a tensor's norm; smaller changes, as from rounding, are ignored
+PROBED = 128  # of an optimizer's parameters, until one of them shows a gradient
 WATCHED = 16  # of the parameters that have no gradient
 
 
@@ -127,12 +128,16 @@ class NoGradient(Check):
             if is_dtensor(entry.tensor) or not entry.is_pinned
         }
         # A loop may clear an optimizer's gradients before any event sees them.
-        self._unseen = [
+        held_by_each = [
             (
                 optimizer,
                 {names[key]: held for key, held in held_by([optimizer]).items() if key in names},
             )
             for optimizer in training.optimizers
+        ]
+        self._unseen = [
+            (optimizer, held, spread(list(held.values()), PROBED))
+            for optimizer, held in held_by_each
         ]
         self._idle: dict[str, Tensor] = {}
         self._before: dict[str, Tensor] = {}
@@ -183,12 +188,12 @@ class NoGradient(Check):
             self._trained.add(name)
         unseen = self._unseen
         self._unseen = []
-        for optimizer, held in unseen:
-            if any(weight.grad is not None for weight in held.values()):
+        for optimizer, held, probed in unseen:
+            if any(weight.grad is not None for weight in probed):
                 self._idle |= {
                     name: weight
                     for name, weight in held.items()
                     if weight.grad is None and not optimizer.state.get(weight)
                 }
             else:
-                self._unseen.append((optimizer, held))
+                self._unseen.append((optimizer, held, probed))
