@@ -82,6 +82,10 @@ class SavedValues:
     def place(self, *_: Any) -> None:
         """Do nothing, because the tensors were saved by fragment."""
 
+    def changed_by_script(self, _: Collection[str]) -> list[str]:
+        """Return no name, because no script runs."""
+        return []
+
     def read(self, fragment: int) -> Mapping[str, Tensor]:
         return self._fragments[fragment]
 
