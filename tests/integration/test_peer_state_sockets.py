@@ -39,7 +39,7 @@ class Stage:
 
     def __init__(self):
         self.strategies, self.dying = {}, set()
-        self.seen_20, self.loaded = threading.Event(), threading.Event()
+        self.seen_20, self.loaded_at = threading.Event(), 0
         self.donors = []  # links that began to donate, in order
 
     def train(self, learner):
@@ -85,8 +85,9 @@ class Script(pl.Callback):
                 stage.seen_20.set()
                 stage.kill(RECEIVER)
         elif self.learner == RECEIVER:  # back at work: with all that it needed
-            stage.loaded.set()
-        if stage.loaded.is_set():
+            stage.loaded_at = stage.loaded_at or trainer.global_step
+        # A run that ends right after the absences lacks most of its tokens, and so has failed.
+        if stage.loaded_at and trainer.global_step > stage.loaded_at + 300:
             trainer.should_stop = True
 
 

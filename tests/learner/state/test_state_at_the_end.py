@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import threading
+import time
 
 import lightning.pytorch as pl
 import pytest
@@ -136,6 +137,7 @@ def test_the_learner_that_has_trained_most_gives_the_model(tmp_path, capsys, fir
     modules = {"long": Regression(), "short": Regression()}
     together = threading.Barrier(2)
     has_ended = threading.Event()
+    after_end = []
 
     def learner(name, address):
         steps = []
@@ -144,7 +146,10 @@ def test_the_learner_that_has_trained_most_gives_the_model(tmp_path, capsys, fir
             steps.append(None)
             if len(steps) == 1:
                 together.wait(WAIT_S)
-            trainer.should_stop = len(steps) >= 9 if name == first else has_ended.wait(0.02)
+            if name != first and has_ended.wait(0.02):
+                time.sleep(0.02)
+                after_end.append(None)  # the first learner's merge may overwrite all earlier steps
+            trainer.should_stop = len(steps) >= 9 if name == first else len(after_end) >= 12
 
         def swap(_, module):
             if name in changes:
