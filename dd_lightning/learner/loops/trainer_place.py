@@ -69,6 +69,7 @@ def go_on(trainer: Any, learner: Learner) -> FirstBatch | None:
     must_reopen = target != known
     is_within = learner.has_checkpoint and _is_within_an_epoch(trainer)
     trained = loop.epoch_loop.batch_progress.current.processed
+    trained -= trained % trainer.accumulate_grad_batches  # no checkpoint has accumulated gradients
     first = FirstBatch(trained if is_within else 0, target.offset)
     if not learner.has_checkpoint or (is_within and loop.restarted_mid_epoch):
         pass  # Lightning goes on in this epoch
