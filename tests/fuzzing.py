@@ -49,6 +49,8 @@ def value(random: random.Random, hint: Any) -> Any:
             count = random.randrange(LONGEST + 1)
             return tuple(value(random, arguments[0]) for _ in range(count))
         return tuple(value(random, argument) for argument in arguments)
+    if origin is list:
+        return [value(random, arguments[0]) for _ in range(random.randrange(LONGEST + 1))]
     if origin is dict:
         count = random.randrange(LONGEST + 1)
         return {random.choice(TEXTS): random.choice(INTEGERS + TEXTS) for _ in range(count)}

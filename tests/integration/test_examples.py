@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
 from pydoc_data.topics import topics
 
 import pytest
@@ -66,6 +67,8 @@ def train(folder, name, learners, *settings, arguments=()):
     ],
 )
 def test_a_program_trains_with_two_learners(tmp_path, name):
+    if name == "hydra_app.py" and sys.version_info >= (3, 14):
+        pytest.skip("Hydra 1.3 cannot build a program's parser on this Python")
     summary = train(tmp_path, name, 2)
     assert summary["status"] == "finished" and summary["merges_per_fragment"]["min"] >= 1
     assert all(one["steps"] > 0 for one in summary["per_learner"].values())

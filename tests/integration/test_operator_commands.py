@@ -148,7 +148,8 @@ def test_a_syncer_that_wants_a_key_is_not_said_to_have_ended(monkeypatch, capsys
     monkeypatch.setattr("dd_lightning.commands.status.lookup", lookup)
     assert status.main(["tcp://127.0.0.1:29400"]) == 1
     said = "the syncer at tcp://127.0.0.1:29400 asks for a key: set --key to an operator's key file"
-    assert capsys.readouterr().err == f"{said}.\n"
+    private = "A run without key files is open only to the user who has started it"
+    assert capsys.readouterr().err == f"{said}. {private}.\n"
 
 
 def test_a_watch_says_that_the_syncer_is_away_and_goes_on(run) -> None:

@@ -58,6 +58,8 @@ def test_every_choice_composes_and_passes_the_checks(choice, tmp_path):
         (text := tmp_path / "input.txt").write_text("To be, or not to be. " * 50)
         more += [f"task.data.path={text}"]
     more += ["launcher.sites=[east,west]"] if choice == "launcher=sites" else []
+    if choice == "logger=aim":
+        pytest.importorskip("aim", reason="Aim has no build for this Python")
     if choice == "logger=mlflow":
         pytest.importorskip("mlflow", reason="no extra installs MLflow")
     settings = check_settings(with_sites(resolved(choice, *more)))
