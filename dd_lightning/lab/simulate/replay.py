@@ -42,6 +42,7 @@ from dd_lightning.protocol.messages import (
     Closed,
     Contributed,
     Contribution,
+    ContributionHeader,
     DataSummary,
     DataVerdict,
     FinishNow,
@@ -53,6 +54,7 @@ from dd_lightning.protocol.messages import (
     Message,
     Released,
     RoundKey,
+    SnapshotPart,
     Staged,
     StateOver,
     TensorInfo,
@@ -111,6 +113,7 @@ class ReplayComm(Comm):
         self._asked = {taped.key for taped in script.contributions}
         # rounds that its contributions were merged in, or came too late for; all others were lost
         self._merged = frozenset(self._asked)
+        self._of_snapshots = {taped.key for taped in script.contributions if taped.first_of_pass}
         self._late = {taped.key for taped in script.late}
         self._apply_steps = {(apply.fragment, apply.version): apply.step for apply in self._applies}
         self._clocks = sorted(script.clocks.items(), key=lambda one: (one[1], one[0].number))
@@ -201,13 +204,17 @@ class ReplayComm(Comm):
         header = contribution.header
         if isinstance(header, Initial):
             self._syncer.take_initial(contribution.values)
-        elif header.key in self._asked:
+        elif header.key in self._asked and self._is_as_taped(header):
             self._asked.remove(header.key)
             self._life.contributions[header.key], self._idle = contribution, 0
         elif header.key in self._late or (
             isinstance(header, Contributed) and header.key not in self._merged
         ):
             self._closed.append(Closed(generation=0, fragment=header.fragment, round=header.key))
+
+    def _is_as_taped(self, header: ContributionHeader | Contributed) -> bool:
+        """An upload that nobody has asked for may have the round of a later snapshot."""
+        return header.key not in self._of_snapshots or isinstance(header, SnapshotPart)
 
     def _check_apply(self, applied: Applied) -> None:
         """Compare the step with the tape's: it decides on the parameters of the next one."""
