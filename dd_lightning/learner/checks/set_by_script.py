@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from dd_lightning.learner.checks.base import Check, Closure, Training
 from dd_lightning.learner.shards import is_dtensor
@@ -34,6 +36,17 @@ def with_outer_step(tensors: Iterable[TensorInfo], algorithm: AlgorithmConfig) -
         is_local = algorithm.local_tensors and re.search(algorithm.local_tensors, info.name)
         if info.is_trained and not is_local:
             yield info.name
+
+
+def _followed_by(closure: Closure, look: Callable[[], None]) -> Closure:
+    """Return a closure that also calls `look`, after the backward pass and before the update."""
+
+    def followed(*args: Any, **kwargs: Any) -> Any:
+        loss = closure(*args, **kwargs)
+        look()
+        return loss
+
+    return followed
 
 
 class FirstPass(Check):
@@ -67,13 +80,7 @@ class FirstPass(Check):
         if closure is None or any(with_gradient):
             self._compare()
             return closure
-
-        def compared(*args: Any, **kwargs: Any) -> Any:
-            loss = closure(*args, **kwargs)
-            self.run(self._compare)
-            return loss
-
-        return compared
+        return _followed_by(closure, partial(self.run, self._compare))
 
     def _compare(self) -> None:
         before = self._before
@@ -127,19 +134,13 @@ class NoGradient(Check):
             if (entry := entries.get(name)) and is_plain(entry.tensor)
             if is_dtensor(entry.tensor) or not entry.is_pinned
         }
-        # A loop may clear an optimizer's gradients before any event sees them.
-        held_by_each = [
-            (
-                optimizer,
-                {names[key]: held for key, held in held_by([optimizer]).items() if key in names},
-            )
-            for optimizer in training.optimizers
-        ]
-        self._unseen = [
-            (optimizer, held, spread(list(held.values()), PROBED))
-            for optimizer, held in held_by_each
-        ]
-        self._idle: dict[str, Tensor] = {}
+        # Optimizers that have shown no gradient yet. A loop may clear them before any event.
+        self._unseen: list[tuple[Optimizer, dict[str, Tensor], Sequence[Tensor]]] = []
+        for optimizer in training.optimizers:
+            weights = held_by([optimizer])
+            held = {names[key]: weight for key, weight in weights.items() if key in names}
+            self._unseen.append((optimizer, held, spread(list(held.values()), PROBED)))
+        self._idle: dict[str, Tensor] = {}  # the parameters that have never had a gradient
         self._before: dict[str, Tensor] = {}
         self._have_changed: list[Late] = []
         self._trained: set[str] = set()  # since the last comparison that found no change
@@ -150,13 +151,7 @@ class NoGradient(Check):
         self._compare()
         if closure is None or not self._before:
             return closure
-
-        def compared(*args: Any, **kwargs: Any) -> Any:
-            loss = closure(*args, **kwargs)
-            self.run(self._compare)
-            return loss
-
-        return compared
+        return _followed_by(closure, partial(self.run, self._compare))
 
     def after_step(self) -> None:
         """Compare once more, since the script may write after the optimizer's step."""
