@@ -240,3 +240,19 @@ def test_a_write_after_the_second_optimizers_step_is_no_swap_of_the_weights(tmp_
     exported, _ = alone(tmp_path, learner).export("--merged")
     for name in ("critic", "average"):
         assert exported[name].tolist() == pytest.approx([0.6] * 64)
+
+
+@pytest.mark.parametrize(("value", "expected"), [(1e4, 1e4), (float("nan"), 0.0)])
+def test_the_guard_lets_any_finite_write_pass(tmp_path, value, expected):
+    model = WithAverage(every=10**6)
+    model.unused.bias.data.zero_()
+
+    def write(steps):
+        if steps == 38:
+            model.unused.bias.data.fill_(value)
+
+    def learner(address):
+        plain(model, Rows(0), 60, write, syncer=address, learner="0")
+
+    exported, _ = alone(tmp_path, learner, max_norm_ratio=10).export()
+    assert exported["net.unused.bias"].tolist() == pytest.approx([expected] * 3)
