@@ -61,6 +61,7 @@ class Cursor:
         self.size = self.borders[-1]
         self.dealt = Places()
         self.readers: dict[int, Reader] = {}  # by data slot
+        self.answered: dict[int, tuple[int, int]] = {}  # a slot's generation and last request
 
     def hold(self, slot: int, reader: Reader) -> None:
         """Put what a learner holds in place of what it was leased."""
@@ -203,13 +204,35 @@ class Dealer:
         if holding.is_opening:
             wanted = max(0, wanted - (hand.end - hand.trained))
         cursor.deal(slot, wanted, *self._who_reads(cursor, slot))
+        cursor.answered[slot] = member.generation, holding.number
         if holding.is_opening:
             self._record(member, deck, hand)
+            self._shrink_homes(cursor, slot)
+        self._send_lease(member, cursor)
+
+    def _shrink_homes(self, cursor: Cursor, newcomer: int) -> None:
+        """Renew the leases of those who would go on into a newcomer's part without asking."""
+        part_start = cursor.borders[cursor.readers[newcomer].part]
+        for slot, member in self._holders().items():
+            generation, _ = cursor.answered.get(slot, (None, 0))
+            if slot == newcomer or not member.live or generation != member.generation:
+                continue
+            if any(start <= part_start < stop for start, stop in cursor.readers[slot].hand.home):
+                cursor.deal(slot, 0, *self._who_reads(cursor, slot))
+                self._send_lease(member, cursor)
+
+    def _send_lease(self, member: Member, cursor: Cursor) -> None:
+        slot = member.data_slot
+        generation, number = cursor.answered[slot]
+        hand = cursor.readers[slot].hand.copy()
         dealt = cursor.dealt.ranges
-        lease = Lease(
-            member.generation, deck.name, holding.number, hand.copy(), dealt, self.run.epoch
-        )
+        lease = Lease(generation, cursor.deck.name, number, hand, dealt, self.run.epoch)
         self.run.say(member.session, lease)
+
+    def _holders(self) -> dict[int, Member]:
+        """Return the members that have data slots, by their slots."""
+        holders = (self.run.members.get(name) for name in self.run.arrivals.slots)
+        return {member.data_slot: member for member in holders if member is not None}
 
     def _hand_of(self, member: Member, holding: Holding, cursor: Cursor) -> Hand:
         """Return the learner's hand, or for a new process the slot's, if that is further."""
@@ -230,8 +253,7 @@ class Dealer:
     def _who_reads(self, cursor: Cursor, slot: int) -> tuple[set[int], set[int]]:
         """Return the slots that are there, and the parts that the learner of `slot` may not get."""
         run = self.run
-        holders = (run.members.get(name) for name in run.arrivals.slots)
-        members = {member.data_slot: member for member in holders if member is not None}
+        members = self._holders()
         live = {at for at, member in members.items() if member.live}
         for at, reader in cursor.readers.items():
             if at in members and members[at].state == GONE and not reader.has_left:

@@ -114,8 +114,8 @@ class Draw:
         )
 
     def is_answer(self, lease: Lease) -> bool:
-        """Return whether a lease answers the latest request."""
-        return self._is_awaiting and (lease.deck, lease.number) == (self.deck.name, self._number)
+        """Return whether a lease answers the latest request. A later answer replaces the first."""
+        return (lease.deck, lease.number) == (self.deck.name, self._number)
 
     def open(self, lease: Lease | None, assumed: int) -> None:
         """Begin with the answer to `opening`, or with None if the syncer is offline."""

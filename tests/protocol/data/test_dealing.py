@@ -169,6 +169,16 @@ def test_equally_fast_learners_read_their_own_parts(wait):
         assert places == [900 * (at // 300) + 300 * slot + at % 300 for at in range(1200)]
 
 
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))), ids=str)
+def test_learners_that_never_ask_again_stay_out_of_the_parts_of_later_ones(order):
+    fleet = Fleet(90, 3)
+    for slot in order:
+        fleet.join(slot, 3, 1)
+    fleet.offline = set(order)
+    fleet.play(40)
+    assert sorted(fleet.places) == list(range(4 * 90))
+
+
 def test_ordered_data_that_one_learner_has_is_read_in_its_order():
     fleet = Fleet(1000, 4, in_order=True)
     fleet.join(2, 8, 1)
