@@ -91,7 +91,8 @@ def check_hydra_records(folder: Path) -> None:
     if os.path.exists(folder / TAPE):
         return
     for record in (folder / ".hydra" / "hydra.yaml", folder / "multirun.yaml"):
-        if os.path.isfile(record) and b"dd_lightning.conf" not in record.read_bytes():
+        content = record.read_bytes() if os.path.isfile(record) else b""
+        if content and b"dd_lightning.conf" not in content:  # a killed launch leaves an empty one
             raise SettingError(
                 f"the run's folder is {str(folder)!r}, where a run would overwrite Hydra's records "
                 f"of another program, such as {record}; allowed: another folder."
