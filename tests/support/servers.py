@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -58,9 +59,13 @@ def serving(command: list[str], ready_url: str, log: Path, **env: str) -> Iterat
         deadline = time.monotonic() + START_S
         while True:
             assert process.poll() is None and time.monotonic() < deadline, log.read_text()
-            with contextlib.suppress(OSError):
+            try:
                 get(ready_url)
                 break
+            except urllib.error.HTTPError as answer:
+                answer.close()  # it holds the connection of a server that is not ready yet
+            except OSError:
+                pass
             time.sleep(0.1)
         yield
     finally:
