@@ -36,6 +36,10 @@ class CheckpointRefused(CannotTakePart, SettingError):
     launcher starts the learner again."""
 
 
+class DataRefused(PrintedAlone, SettingError):
+    """The learner's data would spoil the run. Uncaught, it gives that exit code too."""
+
+
 class NotARun(PrintedAlone, SettingError):
     """A learner was told no run to take part in, or nonsense."""
 
@@ -46,5 +50,6 @@ def _print_alone(others: Callable[..., Any], kind: Any, error: BaseException, tr
         sys.stderr.flush()
     else:
         others(kind, error, trace)
-    if isinstance(error, CheckpointRefused) and not hasattr(sys, "ps1"):  # not at a prompt
+    is_final = isinstance(error, CheckpointRefused | DataRefused)
+    if is_final and not hasattr(sys, "ps1"):  # not at a prompt
         raise SystemExit(ExitCode.WRONG_SETTING)

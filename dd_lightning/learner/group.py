@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from dd_lightning.errors import SettingError
-from dd_lightning.learner.errors import CannotTakePart, CheckpointRefused
+from dd_lightning.learner.errors import CannotTakePart, CheckpointRefused, DataRefused
 from dd_lightning.learner.process.interfaces import gloo_group
 from dd_lightning.learner.process.stopping import SignalStop
 
@@ -33,7 +33,8 @@ KNOWN_S = 2.0  # how long rank 0 waits until the others know its error
 PATIENCE_S = 5.0  # at most, before ranks that wait hear from rank 0
 _RAISED = {
     kind.__name__: kind
-    for kind in (CannotTakePart, CheckpointRefused, ConnectionError, InterruptedError, TimeoutError)
+    for kind in (CannotTakePart, CheckpointRefused, DataRefused)
+    + (ConnectionError, InterruptedError, TimeoutError)
 }
 
 

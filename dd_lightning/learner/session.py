@@ -24,7 +24,7 @@ from dd_lightning.learner.attachment import Attachment
 from dd_lightning.learner.checkpoints import rng_states
 from dd_lightning.learner.comm import Delivery
 from dd_lightning.learner.counting import StepClock
-from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.errors import CannotTakePart, DataRefused
 from dd_lightning.learner.exchange.unsent import save_unsent
 from dd_lightning.learner.inner_state import InnerExchange, InnerState
 from dd_lightning.learner.state.other_state import OtherState
@@ -35,6 +35,7 @@ from dd_lightning.protocol.learner_core import NOTHING_HELD, JoinState, LearnerC
 from dd_lightning.protocol.learner_link import ATTACHED
 from dd_lightning.protocol.messages import (
     Checkpointed,
+    DataVerdict,
     Fragment,
     Lease,
     Message,
@@ -541,6 +542,9 @@ class LearnerSession:
         elif isinstance(message, Lease):
             if message.deck in self.draws and self.draws[message.deck].is_answer(message):
                 self._leased(message)
+        elif isinstance(message, DataVerdict):
+            if message.refusal:
+                raise DataRefused(message.refusal)
         elif isinstance(message, SendInitial):
             self._send_initial(message.fragments)
         elif self._inner is not None:

@@ -408,9 +408,10 @@ class Checkpointed(OfGeneration):
 
 
 class FirstBatches(OfGeneration):
-    """A digest of the first batches of this process: learners with the same one are warned of."""
+    """A digest of the first batches of this process, which no other learner should have."""
 
     digest: Annotated[str, msgspec.Meta(max_length=64)]
+    asks: bool = False  # for a `DataVerdict` if another has
 
 
 MOST_REMARK_CHARACTERS, MOST_UNSAVED = 1000, 256
@@ -461,7 +462,7 @@ class DataSummary(OfGeneration):
     doublings: Annotated[int, msgspec.Meta(ge=0, le=MOST_DOUBLINGS)] = 0
     field: Annotated[int, msgspec.Meta(ge=0, lt=MOST_FIELDS)] = 0
     is_part: bool = False  # no other learner is meant to draw these samples
-    asks: bool = False  # for a `DataVerdict`, before its first step
+    asks: bool = False  # for a `DataVerdict`; with `drawn`, only for one that refuses
     asks_length: bool = False  # for one too, but only other `steps` may refuse it
     decks: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()  # that must be shared
     first_batch: OptionalName = ""  # a digest, if it is of a stream that nobody divides
@@ -621,7 +622,7 @@ class Lease(OfGeneration):
 
 
 class DataVerdict(OfGeneration):
-    """Answer to `DataSummary.asks`: why the learner must not train on its data, or ""."""
+    """Answer to a message that `asks`: why the learner must not train on its data, or ""."""
 
     refusal: str = ""
 

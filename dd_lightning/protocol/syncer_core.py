@@ -38,7 +38,6 @@ from dd_lightning.protocol.messages import (
     ContributionHeader,
     Finish,
     FinishNow,
-    FirstBatches,
     Goodbye,
     Holding,
     Initial,
@@ -128,7 +127,6 @@ class SyncerCore:
             Received: self._received,
             Applied: self._applied,
             Checkpointed: self._checkpointed,
-            FirstBatches: self._first_batches,
             Holding: self.run.dealer.lease,
             Finish: self._finish,
             ClockTaken: self.progress.corrections.taken,
@@ -420,17 +418,6 @@ class SyncerCore:
             step=message.step,
             data_position=message.data_position,
         )
-
-    def _first_batches(self, member: Member, message: FirstBatches, _: Any, now: float) -> None:
-        member.first_batches = message.digest
-        for other in self.run.members.values():
-            if other is not member and other.first_batches == message.digest:
-                self.run.warn_once(
-                    "same batches",
-                    f"learners {other.learner} and {member.learner} train on the same batches, so "
-                    "one of them adds nothing. Let the run deal the data: leave out data= and "
-                    "own_order=, and in a plain loop iterate over learner.prepare(loader)",
-                )
 
     def _finish(self, member: Member, message: Finish, _: Any, now: float) -> None:
         if member.state == FINISHING:

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import torch
 
-from dd_lightning.errors import SettingError
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.checks.guard import guarded
@@ -21,6 +20,7 @@ from dd_lightning.learner.data.position import DataPosition, Restart
 from dd_lightning.learner.data.randomness import RandomStreams
 from dd_lightning.learner.data.report import DataReport
 from dd_lightning.learner.data.sharding import DataSlot, is_shard
+from dd_lightning.learner.errors import DataRefused
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.group_session import Session
 from dd_lightning.learner.loaders import length_of, parts_of
@@ -253,7 +253,7 @@ class LearnerData:
         """Before the first step, have the syncer compare the learners' data. All ranks call it.
 
         Raises:
-            SettingError: it would not be trained on as the script means it.
+            DataRefused: it would not be trained on as the script means it.
         """
         if self._is_checked:
             return
@@ -279,7 +279,7 @@ class LearnerData:
             return "" if verdict is None else verdict.refusal
 
         if session.config.learners != 1 and (text := _of_rank_zero(group, refusal, str)):
-            raise SettingError(text)
+            raise DataRefused(text)
 
     def settle(self, session: Session) -> None:
         """Book the batches so far as trained. Before their step, a restart would lose them."""
@@ -290,7 +290,7 @@ class LearnerData:
 
     def news(self, session: Session, is_compared: bool) -> Iterator[Message]:
         """Yield what the syncer is to hear after a step."""
-        yield from self.report.news(self._is_part, bool(self._draws), session.config)
+        yield from self.report.news(self._is_part, bool(self._draws), is_compared, session.config)
         if is_compared and (summary := self.report.take_summary()):
             yield summary
 

@@ -102,9 +102,16 @@ class DataReport:
         subject = "whether the learners' batches differ"
         self._first_batch = guarded(subject, "", digest_of, batch) if is_refusable else ""
 
-    def news(self, is_part: bool, is_dealt: bool, config: SyncerConfig) -> Iterator[Message]:
-        """Yield the messages about the first batches that are due after a step."""
+    def news(
+        self, is_part: bool, is_dealt: bool, is_compared: bool, config: SyncerConfig
+    ) -> Iterator[Message]:
+        """Yield the messages about the first batches that are due after a step.
+
+        Args:
+            is_compared: the learner is to be refused if it repeats another's data.
+        """
         mode = self._options.data
+        asks = is_compared and self._options.deals
         is_divided = is_part or is_dealt or config.learners == 1
         if not self._has_stepped and mode == "shard" and not is_divided:
             log.warning(NOT_DIVIDED)
@@ -112,12 +119,12 @@ class DataReport:
         self._has_stepped = True
         digest = "" if self._digest.is_over else self._digest.take()
         if digest and not is_dealt:  # two passes over ordered data begin alike
-            yield FirstBatches(generation=0, digest=digest)
+            yield FirstBatches(generation=0, digest=digest, asks=asks)
         if not self._drawn.is_over:
             is_stream = self.training is None and not is_dealt
             self._drawn.is_over = not is_stream or mode == "none" or config.learners == 1
         if self._digest.is_over and not self._drawn.is_over:  # equal batches have their own advice
-            yield from self._drawn.take(is_part)
+            yield from (replace(sketch, asks=asks) for sketch in self._drawn.take(is_part))
         if self._digest.is_over and self._drawn.is_over:
             self.close()
 

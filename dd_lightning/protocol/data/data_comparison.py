@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dd_lightning.protocol.members import Member
-from dd_lightning.protocol.messages import BY_STEPS, DataSummary, DataVerdict
+from dd_lightning.protocol.messages import BY_STEPS, DataSummary, DataVerdict, FirstBatches
 from dd_lightning.protocol.run_state import SyncerPlugin
 
 COMPARED = 8  # earlier learners with which each one is compared
@@ -43,6 +43,11 @@ SAME_STREAM = (
     'data="shard" for every M-th sample, or give each its own files, as `files[slot.index :: '
     'slot.count]` with `slot = dd_lightning.data_slot()`. data="none" allows equal batches'
 )
+SAME_BATCHES = (
+    "learners {0} and {1} train on the same batches, so one of them adds nothing. Let the run deal "
+    "the data: leave out data= and own_order=, and in a plain loop iterate over "
+    'learner.prepare(loader). data="none" allows equal batches'
+)
 # Independent orders of one data set share at most half of their first halves, and do not correlate.
 LEAST_COMMON = 0.6
 LEAST_EARLY = 0.55
@@ -54,7 +59,7 @@ SAME_SAMPLES = (
     "learners {0} and {1} train on the same samples ({2:.0%} of their first {3}), so one of them "
     "adds little. Give each its own files, as `files[slot.index :: slot.count]` with `slot = "
     "dd_lightning.data_slot()`. In a plain loop, a webdataset only "
-    "needs `loader = learner.prepare(loader)`"
+    'needs `loader = learner.prepare(loader)`. data="none" allows equal samples'
 )
 
 
@@ -62,13 +67,13 @@ class DataComparison(SyncerPlugin):
     """Compares the lengths of the learners' trainings, and their training and validation sets."""
 
     def __init__(self) -> None:
-        self.handlers = {DataSummary: self._compare}
+        self.handlers = {DataSummary: self._compare, FirstBatches: self._compare_batches}
         self._earlier: deque[tuple[Member, bool, DataSummary]] = deque(maxlen=COMPARED)
-        self._streams: dict[tuple[int, int], deque[tuple[str, Sequence[int]]]] = {}
+        self._streams: dict[tuple[int, int], deque[tuple[Member, Sequence[int]]]] = {}
 
     def _compare(self, member: Member, own: DataSummary, _: Any, now: float) -> None:
         if own.drawn:
-            self._compare_streams(member.learner, own)
+            self._compare_streams(member, own)
             return
         name = member.learner
         by_steps = member.bound == BY_STEPS and not own.steps
@@ -109,13 +114,26 @@ class DataComparison(SyncerPlugin):
             return OWN_DATA.format(name, other)
         return leak
 
-    def _compare_streams(self, name: str, own: DataSummary) -> None:
+    def _compare_batches(self, member: Member, own: FirstBatches, _: Any, now: float) -> None:
+        member.first_batches = own.digest
+        for other in self.run.members.values():
+            if other.data_slot != member.data_slot and other.first_batches == own.digest:
+                self._repeats(member, SAME_BATCHES.format(other.learner, member.learner), own.asks)
+
+    def _compare_streams(self, member: Member, own: DataSummary) -> None:
         earlier = self._streams.setdefault((own.doublings, own.field), deque(maxlen=COMPARED))
         for other, theirs in earlier:
-            if other != name and (share := repeated_share(own.drawn, theirs, own.is_part)):
-                text = SAME_SAMPLES.format(other, name, share, 1 << own.doublings)
-                self.run.warn_once("same batches", text)
-        earlier.append((name, own.drawn))
+            share = repeated_share(own.drawn, theirs, own.is_part)
+            if share and other.data_slot != member.data_slot:
+                text = SAME_SAMPLES.format(other.learner, member.learner, share, 1 << own.doublings)
+                self._repeats(member, text, own.asks)
+        earlier.append((member, own.drawn))
+
+    def _repeats(self, member: Member, text: str, is_refused: bool) -> None:
+        """Act on a learner that trains on what another has trained on."""
+        self.run.warn_once("same batches", text)
+        if is_refused:
+            self.run.say(member.session, DataVerdict(member.generation, f"{text}."))
 
 
 def _unequal(name: str, own: DataSummary, other: str, theirs: DataSummary, ratio: float) -> str:

@@ -69,6 +69,15 @@ class Stream(IterableDataset):
         return iter(self.rows)
 
 
+class Buffered(Stream):
+    """Shuffles within a window, by the learner's own random numbers."""
+
+    def __iter__(self):
+        for at in range(0, len(self.rows), 32):
+            window = self.rows[at : at + 32]
+            yield from random.sample(window, len(window))
+
+
 def row_of(sample):
     return {"row": int(sample["__key__"])}
 
@@ -83,6 +92,8 @@ def data_of(kind, site, size, workers, shards):
         return DataLoader(Stream([{"row": SAMPLES * site + at} for at in range(SAMPLES)]), size)
     if kind == "same stream":
         return DataLoader(Stream(ROWS), size)
+    if kind == "buffered stream":
+        return DataLoader(Buffered(ROWS), size)
     if kind == "own data":
         return DataLoader([{"row": SAMPLES * site + at} for at in range(SAMPLES)], size, True)
     if kind == "weighted":
@@ -439,6 +450,12 @@ def test_what_would_train_wrongly_is_refused_with_an_option_that_works(
     run = play(Story(**vars(story) | {"data": option[6:-1]}))
     assert len(set(run.trained)) >= 0.7 * SAMPLES
     assert story.kind == "shuffled" or not run.repeats
+
+
+@pytest.mark.parametrize("loop", [trainer, plain])
+def test_one_stream_behind_shuffle_buffers_is_refused(play, loop):
+    with pytest.raises(SettingError, match="train on the same samples"):
+        play(Story(loop, "buffered stream"))
 
 
 def streaming_task(net, loaders, options, steps, epochs):

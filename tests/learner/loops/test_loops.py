@@ -268,15 +268,21 @@ def warnings_of(running):
     return [row["text"] for row in running.events("warning")]
 
 
-def test_same_batches_are_warned_of_without_the_block(syncer):
-    running = syncer(config(2, wait="never", quorum=1, min_learners=1))
-    for name in "01":
+def test_a_loop_that_repeats_anothers_batches_is_refused_also_without_the_block(syncer):
+    def loop(name):
         optimizer, _ = loops.optimizer_of(model := Net())
         learner = Learner(model, optimizer, max_steps=6, syncer=ADDRESS, learner=name)
-        while not learner.done:
-            train(learner, model, optimizer)
-        learner.end()
-    assert any("train on the same batches" in text for text in warnings_of(running))
+        try:
+            while not learner.done:
+                train(learner, model, optimizer)
+            learner.end()
+        finally:
+            learner.leave()
+
+    syncer(config(2, wait="never", quorum=1, min_learners=1))
+    loop("0")
+    with pytest.raises(ValueError, match=r"learner.prepare\(loader\)"):
+        loop("1")
 
 
 def test_the_data_slot_is_known_after_the_block(syncer):
