@@ -72,7 +72,6 @@ class Adapter:
         restores_data: whether the framework goes on in the data from its own checkpoint.
         draws_batches: whether the framework iterates over the loaders, and not the script.
         fetches_ahead: whether it takes one batch ahead from a loader without a length.
-        has_result: whether it calls `hand_in_result` as its training returns the model.
         keeps_rates: whether the framework's own counters and schedulers follow the run.
         passes_epochs: whether it runs the hooks of the epochs that a late learner has missed.
     """
@@ -93,7 +92,6 @@ class Adapter:
     restores_data: bool = False
     draws_batches: bool = False
     fetches_ahead: bool = False
-    has_result: bool = False
     keeps_rates: bool = False
     passes_epochs: bool = False
 

@@ -355,7 +355,6 @@ class LearnerHooks(Strategy):
             restores_data=self._data_restored,
             draws_batches=True,
             fetches_ahead=True,
-            has_result=self.runtime is None,
             keeps_rates=True,
             companions=[module, *trainer.callbacks],
         )

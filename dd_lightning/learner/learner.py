@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NoReturn, Self
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
@@ -28,7 +29,7 @@ from dd_lightning.learner.announcement import Announcement, tell
 from dd_lightning.learner.checks.base import Closure, Training
 from dd_lightning.learner.checks.foreign_weights import require_reachable_weights
 from dd_lightning.learner.checks.guard import guarded
-from dd_lightning.learner.checks.last_weights import SWAPPED, Trail, Uploaded
+from dd_lightning.learner.checks.last_weights import Trail, Uploaded
 from dd_lightning.learner.checks.ranks import RanksAgree
 from dd_lightning.learner.checks.refits import FINISHED, Finished, remember_weights
 from dd_lightning.learner.checks.steps import StepWatch
@@ -65,7 +66,7 @@ from dd_lightning.learner.process.stopping import (
     quiet_on_sigterm,
 )
 from dd_lightning.learner.session import LearnerSession
-from dd_lightning.learner.shards import reshard
+from dd_lightning.learner.shards import is_sharded, reshard
 from dd_lightning.learner.state.entries import stepping
 from dd_lightning.learner.state.epoch_hooks import EpochHooks
 from dd_lightning.learner.state.global_weights import load_shared
@@ -181,6 +182,7 @@ class Learner(Pacing):
         self._observers: list[Callable[[], None]] = []
         self._is_plain = adapter is None
         self._shared: set[int] = set()  # the ids of the model's tensors as it joined
+        self._is_sharded = False  # the model, as its training ended
         self._has_loaded = False  # any global weights
         self._cannot_join = ""  # the reason, in a copy or in a learner that was replaced
         self._has_departed = False  # at SIGTERM, ahead of `leave`
@@ -188,7 +190,7 @@ class Learner(Pacing):
         self._inner: InnerState | None = None  # from `start` on
         self._global: LastDownload | None = None  # from `finish` on
         self._uploaded: Uploaded | None = None  # likewise, on rank 0
-        self.result: Result | None = None  # likewise, under a Trainer, until it leaves
+        self.result: Result | None = None  # likewise, until it leaves
         self._batch_size = 0  # of all ranks together
         self._last_state: dict[str, Any] = {}
         self._last_welcome: Welcome | None = None
@@ -528,7 +530,9 @@ class Learner(Pacing):
             The earlier learner of this script that is still in the run, if there is one.
         """
         former: Learner | None = interrupts.JOINED.learners.get(self.adapter.options.identity)
-        if former is not None and (former.session is None or former.has_finished):
+        if former is not None and former.has_finished:
+            former.leave()
+        if former is not None and former.session is None:
             former = None
         if former is not None:
             interrupts.keep_state(former.optimizers, former.position())
@@ -755,6 +759,8 @@ class Learner(Pacing):
                 log.warning(IDLE)
             if has_stepped:
                 self._idle_steps += 1
+            if self._uploaded is not None:  # what such a step does to buffers is no result
+                self._uploaded.run(self._uploaded.look)
         elif self.has_finished:
             raise RuntimeError("training goes on after this learner has made its last upload.")
         elif has_stepped:
@@ -861,8 +867,7 @@ class Learner(Pacing):
                     NOT_REPEATED.format(position=session.steps, length=self.max_steps, cause=cause)
                 )
         withholds = self.holds_other_weights()
-        if withholds and leads and not self.adapter.has_result:
-            self._warn(SWAPPED)
+        self._is_sharded = any(map(is_sharded, self._module.parameters()))
         session.finish(session.finish_reason or (STOPPED_EARLY if is_early else "done"), withholds)
         self._global = LastDownload(session, self.group, self.adapter.options.identity)
         self.has_finished = True
@@ -872,24 +877,31 @@ class Learner(Pacing):
         remember_weights(self.adapter.options.identity, self._module, self.group)
         if isinstance(session, LearnerSession):  # on rank 0
             self._uploaded = Uploaded.of(self._module)
-            if self.adapter.has_result:
+            if self.adapter.runtime is None:  # a simulation exports the merged weights
                 self.result = Result(session, self._global, self._uploaded, withholds)
 
-    def hand_in_result(self) -> None:
+    def hand_in_result(self, ranks_wait: bool = True) -> None:
         """Give `export` the model as it is now, if the script has changed it since its last step.
 
         All ranks call it, between `finish` and `leave`.
+
+        Args:
+            ranks_wait: False if the ranks may come at very different times. Rank 0 then acts alone,
+                unless it needs their shards.
         """
         session = self._joined
-        if self.group is not None:
-            reshard(self.adapter.root or self._module)
+        is_collective = (ranks_wait or self._is_sharded) and dist.is_initialized()
+        if self.group is None or not is_collective:
+            if self.result is not None:
+                self.result.hand_in()
+            return
+        reshard(self.adapter.root or self._module)
         if not isinstance(session, LearnerSession):
             session.follow()
-        elif self.result is not None and self.group is not None:
-            with self.group.section(lambda: (0, session.steps)):
+            return
+        with self.group.section(lambda: (0, session.steps)):
+            if self.result is not None:
                 self.result.hand_in(self.group.still_waits)
-        elif self.result is not None:
-            self.result.hand_in()
 
     def holds_other_weights(self) -> bool:
         """Return whether the weights were replaced since the last step. All ranks call it."""
@@ -899,11 +911,14 @@ class Learner(Pacing):
         return any(row[0] for row in self.group.all_gather([self.trail.is_replaced]))
 
     def end(self, error: BaseException | None = None) -> None:
-        """Upload the last work unless an error has ended the loop, and then leave the run."""
+        """Leave the run. Unless an error has ended the loop, first upload the last work, and the
+        model itself if the script has changed it since its last step."""
         is_in_order = error is None or (isinstance(error, SystemExit) and not error.code)
         if self.session is not None and is_in_order:
+            is_training = not self.has_finished
             try:
                 self.finish()
+                self.hand_in_result(ranks_wait=is_training)
             except BaseException as failure:
                 self.leave(failure)
                 raise
@@ -938,8 +953,6 @@ class Learner(Pacing):
             reason = goodbye_after(error, is_group=self.group is not None)
         elif self.has_finished:
             remember_weights(self.adapter.options.identity, self._module, self.group)
-            if self._uploaded is not None and self.result is None:
-                self._uploaded.warn()
         self._watch.close()
         self.epoch_hooks.release()
         self._last_state = self.position()

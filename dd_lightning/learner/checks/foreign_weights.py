@@ -1,4 +1,4 @@
-"""Refuses optimizers that step on copies of the weights which a merge cannot reach.
+"""Refuses optimizers that step on weights which a merge cannot reach.
 
 `MasterCopies` follows copies that have the parameters' shapes. Copies that an optimizer does not
 show at all are found by `UndoCheck`, from their effect on the first merges.
@@ -12,8 +12,8 @@ from typing import Any
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from dd_lightning.errors import SettingError
-from dd_lightning.learner.state.entries import held_by, stepping
+from dd_lightning.errors import SettingError, some_names
+from dd_lightning.learner.state.entries import held_by, stepped_outside, stepping
 
 DEEPSPEED = (
     "DeepSpeed cannot be a learner: it steps on copies of the parameters that it keeps to itself, "
@@ -24,10 +24,15 @@ ELSEWHERE = (
     "flattened or offloaded copies; allowed: the model's parameters, or master weights of their "
     "shapes. To save memory, use FSDP2 with its CPUOffloadPolicy, or an 8-bit optimizer."
 )
+OUTSIDE = (
+    "the optimizer trains parameters that are not in the model (shapes: {shapes}), so they would "
+    "be neither merged nor exported. Make them part of it, as a submodule or in an nn.ModuleList "
+    "with it. If each learner is to keep its own, also name them in algorithm.local_tensors."
+)
 
 
 def require_reachable_weights(module: nn.Module, optimizers: Sequence[Any]) -> None:
-    """Raise SettingError if the optimizers' next step would overwrite a merge."""
+    """Raise SettingError if the optimizers' next step would escape or overwrite a merge."""
     parts = [
         *module.modules(),
         *(getattr(optimizer, "optimizer", None) for optimizer in optimizers),
@@ -46,3 +51,6 @@ def require_reachable_weights(module: nn.Module, optimizers: Sequence[Any]) -> N
     if is_elsewhere:
         names = sorted({type(optimizer).__name__ for optimizer in optimizers})
         raise SettingError(ELSEWHERE.format(names=", ".join(names)))
+    if outside := stepped_outside(map(stepping, optimizers), module):
+        shapes_outside = some_names(str(list(parameter.shape)) for parameter in outside)
+        raise SettingError(OUTSIDE.format(shapes=shapes_outside))

@@ -2,18 +2,16 @@
 
 A script may restore its best checkpoint or swap in averaged weights. `Trail` detects a swap before
 the last upload, which would otherwise be merged as a training update. `Uploaded` finds a swap
-after the last upload. A Trainer then hands that model in (`exchange/result.py`).
+after the last upload. The learner then hands that model in (`exchange/result.py`).
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 
 import torch
 from torch import Tensor, nn
 
-from dd_lightning.errors import some_names
 from dd_lightning.learner.checks.base import Check
 from dd_lightning.learner.shards import is_dtensor, local_part
 from dd_lightning.learner.state.entries import Entries, is_plain
@@ -25,20 +23,9 @@ from dd_lightning.learner.state.sample import (
     spread,
 )
 
-log = logging.getLogger(__name__)
-
 FOLLOWED = 3  # parameters, spread over the model
 MOST_STEPS = 8  # weights within so many steps' length of the trained ones count as those
 LEAST_ROUNDING = 1e-5  # relative, of weights that were swapped out and computed back
-SWAPPED = (
-    "the model's weights were replaced after its last step (by a best checkpoint or an average?), "
-    "so this learner's steps since its last uploads are left out of the run. To keep them, replace "
-    "the weights after the `with` block, or after `learner.end()`."
-)
-NOT_UPLOADED = (
-    "%s changed after this learner's last upload: `dd-lightning export` and `load_global` give "
-    "the trained model, without this change. To keep it, save this learner's model."
-)
 
 
 class Trail(Check):
@@ -141,11 +128,6 @@ class Uploaded(Check):
         now = self._sample()
         gone = [name for name in self._samples if name not in now]
         return [name for name in now if self._differs(name, now[name])] + gone
-
-    def warn(self) -> None:
-        """Name what has changed. The syncer has let this learner go, so only its log does."""
-        if changed := self.run(self.changed):
-            log.warning(NOT_UPLOADED, some_names(changed))
 
     def _differs(self, name: str, now: tuple[torch.Size, Tensor]) -> bool:
         if name not in self._samples:

@@ -11,13 +11,12 @@ from torch.optim import Optimizer
 from dd_lightning.learner.checks.base import Check, Closure, Training
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.checks.last_weights import Trail
-from dd_lightning.learner.checks.outsiders import Outsiders
 from dd_lightning.learner.checks.ranks import RanksAgree
 from dd_lightning.learner.checks.set_by_script import FirstPass, NoGradient
 from dd_lightning.learner.checks.unsaved import Unsaved
 from dd_lightning.learner.state.entries import stepped_by
 
-CHECKS: Sequence[Any] = (Outsiders, Unsaved, FirstPass, NoGradient)  # on rank 0
+CHECKS: Sequence[Any] = (Unsaved, FirstPass, NoGradient)  # on rank 0
 
 
 class TrainingWatch:

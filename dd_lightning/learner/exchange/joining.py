@@ -149,8 +149,6 @@ class Joining:
             via=options.identity.via,
             plugins=(states, CutLink(), FilesLink(self._files)),
         )
-        if isinstance(link, DownloadingLink):
-            link.stays = self.adapter.has_result
         comm = self._runtime.make_comm(link, values.infos)
         comm.traffic.keeps_theta = self.adapter.keeps_global
         comm.staging = values.staging

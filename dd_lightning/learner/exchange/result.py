@@ -1,4 +1,4 @@
-"""Sends the syncer the model that a Trainer leaves, if that is not the one that was trained."""
+"""Sends the syncer the model that a training leaves, if that is not the one that was trained."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from torch import Tensor
 
 from dd_lightning.errors import some_names
-from dd_lightning.learner.checks.last_weights import NOT_UPLOADED, Uploaded
+from dd_lightning.learner.checks.last_weights import Uploaded
 from dd_lightning.learner.exchange.last_download import LastDownload
 from dd_lightning.learner.session import SLICE_S, LearnerSession
 from dd_lightning.learner.shards import full_shape, is_sharded
@@ -24,6 +24,10 @@ from dd_lightning.transport.result import pack
 
 log = logging.getLogger(__name__)
 
+NOT_UPLOADED = (
+    "%s changed after this learner's last upload: `dd-lightning export` and `load_global` give "
+    "the trained model, without this change. To keep it, save this learner's model."
+)
 NOT_SENT = (
     "the model that this training leaves is not the merged one, and the syncer has not taken it: "
     "`dd-lightning export` lacks it. To keep it, save this learner's model."

@@ -137,7 +137,6 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             options = dataclasses.replace(options, tokenizer=parts.get("processing_class"))
         adapter = _Adapter.of(model, options, "Hugging Face Trainer")
         adapter.draws_batches = True
-        adapter.has_result = True
         # neighbouring ranks share a batch, as accelerate deals them
         adapter.counts_tokens &= args.process_index % (getattr(model, "_tp_size", None) or 1) == 0
         return adapter
@@ -288,6 +287,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         """Hand in the best checkpoint if the Trainer has loaded that, and leave the run."""
         if self.learner.has_finished and self.learner.session is not None:
             self.learner.hand_in_result()
+            self.learner.leave()
         self.learner.end()
 
     def _stop_watching(self) -> None:

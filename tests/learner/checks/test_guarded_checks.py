@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, Subset
 
-from dd_lightning.learner.checks import guard, last_weights, outsiders, set_by_script, unsaved
+from dd_lightning.learner.checks import guard, last_weights, set_by_script, unsaved
 from dd_lightning.learner.counting import TokenCounter
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loaders import length_of
@@ -99,7 +99,6 @@ def test_any_loader_is_trained_on(train, caplog, make, failures):
         (last_weights.Trail, "after_merges"),
         (last_weights.Trail, "_is_replaced"),
         (last_weights.Uploaded, "_sample"),
-        (outsiders, "stepped_outside"),
         (unsaved, "unsaved_buffers"),
     ],
 )

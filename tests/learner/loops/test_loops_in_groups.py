@@ -258,11 +258,12 @@ def test_four_ranks_of_two_learners_share_an_epoch(tmp_path, monkeypatch, loop):
     assert sorted(first_epoch) == list(range(ROWS))
 
 
-def test_shards_that_are_replaced_at_the_end_are_not_uploaded(tmp_path):
+def test_shards_that_are_replaced_at_the_end_are_exported_and_not_merged(tmp_path):
     result, _ = run(tmp_path, "fabric_fsdp2_restores", 4)
-    assert all(one.abs().max() < 10 for one in result.export()[0].values())
+    assert all(one.abs().max() < 10 for one in result.export("--merged")[0].values())
     assert accounts(result) == [(ROWS, 8 * 2 * BATCH)] * 2
-    assert (tmp_path / "0.log").read_text().count("were replaced after its last step") == 1
+    exported = result.export()[0]
+    assert all((exported[name] == 100).all() for name, _ in Net().named_parameters())
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from tests.support import stateful as s
 from tests.trainers import QUIET, WAIT_S, Regression, loader, values
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
-REPLACED, NOT_UPLOADED = "were replaced after its last step", "changed after this learner's last"
+NOT_UPLOADED = "changed after this learner's last"
 
 
 def alone(folder, learner, **algorithm):
@@ -66,7 +66,7 @@ def fit(folder, module, *callbacks):
 
 @pytest.mark.parametrize("kind", [Regression, Manual])
 @pytest.mark.parametrize("hook", ["on_validation_end", "on_train_epoch_end"])
-def test_weights_that_an_early_stop_restores_are_not_uploaded(tmp_path, caplog, hook, kind):
+def test_weights_that_an_early_stop_restores_are_not_uploaded(tmp_path, hook, kind):
     def restore_best(trainer, module):
         trainer.should_stop = True
         fill(module)
@@ -74,7 +74,7 @@ def test_weights_that_an_early_stop_restores_are_not_uploaded(tmp_path, caplog, 
     result, seen = fit(tmp_path, kind(), pl.callbacks.LambdaCallback(**{hook: restore_best}))
     torch.testing.assert_close(result.export("--merged")[0], seen[7])
     assert all((tensor == 100).all() for tensor in result.export()[0].values())
-    assert len(seen) == 10 and REPLACED not in caplog.text
+    assert len(seen) == 10
     (ledger,) = [row for row in result.tape if row["event"] == "ledger"]
     (account,) = ledger["fragments"]
     assert account["merged"] == 8 * 4 and account["lost"] == account["processed"] - 8 * 4
@@ -93,7 +93,7 @@ def test_weights_that_are_swapped_back_before_an_early_stop_are_uploaded(tmp_pat
 
     result, seen = fit(tmp_path, kind(), Average())
     torch.testing.assert_close(result.export()[0], seen[9])
-    assert REPLACED not in caplog.text and NOT_UPLOADED not in caplog.text
+    assert NOT_UPLOADED not in caplog.text
 
 
 @pytest.mark.parametrize("hook", ["on_train_end", "on_fit_end"])
@@ -107,7 +107,7 @@ def test_the_export_is_the_model_that_fit_leaves(tmp_path, caplog, hook):
     result, seen = fit(tmp_path, module, pl.callbacks.LambdaCallback(**{hook: calibrate}))
     torch.testing.assert_close(result.export()[0], module.state_dict(), atol=0, rtol=0)
     torch.testing.assert_close(result.export("--merged")[0], seen[-1])
-    assert NOT_UPLOADED not in caplog.text and REPLACED not in caplog.text
+    assert NOT_UPLOADED not in caplog.text
 
 
 def test_a_result_that_is_cut_off_or_damaged_is_refused(tmp_path):
@@ -188,30 +188,43 @@ def loop(folder, before_end, after_step=lambda model: None, **algorithm):
             before_end(model)
         learners.append(one)
 
-    return alone(folder, learner, **algorithm).export()[0], seen, learners[0]
+    return alone(folder, learner, **algorithm), seen, learners[0]
 
 
-def test_weights_that_a_loop_loads_within_the_block_are_not_uploaded(tmp_path, caplog):
-    got, seen, learner = loop(tmp_path, fill)
-    torch.testing.assert_close(got, seen[7])
-    assert REPLACED in caplog.text
+def test_weights_that_a_loop_loads_within_the_block_are_exported_and_not_merged(tmp_path):
+    result, seen, learner = loop(tmp_path, fill)
+    torch.testing.assert_close(result.export()[0], values(learner.model), atol=0, rtol=0)
+    torch.testing.assert_close(result.export("--merged")[0], seen[7])
     with pytest.raises(ValueError, match="no copy of the global ones"):
         learner.load_global()
 
 
 def test_the_global_weights_can_be_loaded_then_if_a_codec_has_kept_them(tmp_path):
-    got, _, learner = loop(tmp_path, fill, codec="int8")
+    result, _, learner = loop(tmp_path, fill, codec="int8")
     learner.load_global()
-    torch.testing.assert_close(values(learner.model), got, atol=0.01, rtol=0)
+    merged = result.export("--merged")[0]
+    torch.testing.assert_close(values(learner.model), merged, atol=0.01, rtol=0)
 
 
-def test_a_constraint_after_every_step_and_a_cast_are_no_replacement(tmp_path, caplog):
+def test_a_constraint_after_every_step_and_a_cast_are_no_replacement(tmp_path):
     def halve(model):
         model[0].net.weight.data.mul_(0.5)
 
-    got, seen, _ = loop(tmp_path, lambda model: model.double(), halve)
-    torch.testing.assert_close(got, seen[9])
-    assert REPLACED not in caplog.text
+    result, seen, _ = loop(tmp_path, lambda model: model.double(), halve)
+    torch.testing.assert_close(result.export()[0], seen[9])
+
+
+def test_an_average_that_is_swapped_in_after_the_last_merge_is_exported(tmp_path):
+    model = s.model_of([s.Part])
+
+    def learner(address):
+        optimizer = s.sgd(model)
+        with Learner(model, optimizer, syncer=address, learner="0") as one:
+            s.train(model, optimizer, 10, 0, one.step)
+            one.load_global()
+            fill(model)
+
+    torch.testing.assert_close(alone(tmp_path, learner).export()[0], values(model))
 
 
 class Averaged(s.Part):
@@ -241,7 +254,7 @@ def test_an_averaged_model_gets_no_outer_step(tmp_path, is_in_optimizer):
 
 
 @pytest.mark.parametrize("is_in_model", [False, True])
-def test_a_trained_parameter_outside_the_model_is_warned_of(tmp_path, caplog, is_in_model):
+def test_a_trained_parameter_outside_the_model_is_refused(tmp_path, is_in_model):
     model, centres = s.model_of([s.Part]), torch.nn.Parameter(torch.ones(7, 3))
     optimizer = torch.optim.SGD([*model.parameters(), centres], lr=0.02)
     if is_in_model:
@@ -251,8 +264,11 @@ def test_a_trained_parameter_outside_the_model_is_warned_of(tmp_path, caplog, is
         with Learner(model, optimizer, syncer=address, learner="0") as one:
             s.train(model, optimizer, 2, 0, one.step)
 
-    assert ("centres" in alone(tmp_path, learner).export()[0]) == is_in_model
-    assert ("not in the model (shapes: [7, 3])" in caplog.text) != is_in_model
+    if is_in_model:
+        assert "centres" in alone(tmp_path, learner).export()[0]
+    else:
+        with pytest.raises(ValueError, match=r"not in the model \(shapes: \[7, 3\]\)"):
+            learner("tcp://127.0.0.1:1")
 
 
 @pytest.mark.parametrize("is_stepped", [False, True])
