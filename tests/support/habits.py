@@ -324,6 +324,18 @@ class GanBySteps(Gan):
     options = {"max_steps": 2 * STEPS}  # noqa: RUF012
 
 
+class GanWithCritic(Gan):
+    """The generator and its scheduler step in every third batch."""
+
+    def training_step(self, batch, index):
+        for optimizer in self.optimizers()[: 1 + (index % 3 == 0)]:
+            optimizer.zero_grad()
+            self.manual_backward(self.loss(batch))
+            optimizer.step()
+        if index % 3 == 0:
+            self.lr_schedulers()[0].step()
+
+
 class Intervals(Habit):
     """Notes all that is due at an interval of steps."""
 
@@ -407,6 +419,7 @@ HABITS = {
     "curriculum": Curriculum,
     "EarlyStopping": StopsOnAPlateau,
     "GAN by epochs": Gan,
+    "GAN with a critic": GanWithCritic,
     "GAN by steps": GanBySteps,
     "EMAWeightAveraging": LightningsAverage,
 }

@@ -1,4 +1,4 @@
-"""Chooses the step at which a Trainer lands when it skips steps to keep up with the run."""
+"""Where a Trainer lands when it skips steps to keep up with the run, and what those count."""
 
 from __future__ import annotations
 
@@ -35,3 +35,23 @@ def landing(lag: int, intervals: Iterable[tuple[int, int]], size: int = 1) -> in
 def with_tens(step: int, size: int = 1) -> list[tuple[int, int]]:
     """Return the intervals by which `step % 10 == 0` holds both before and after a step."""
     return [(step, 10), (step - size, 10)]
+
+
+class Period:
+    """Finds the short period of something that a script does in some batches, as a GAN does."""
+
+    def __init__(self) -> None:
+        self._counts: dict[int, dict[int, float]] = {size: {} for size in range(1, 2 * NEAR + 1)}
+
+    def saw(self, batch: int, count: float) -> None:
+        """Record how often it was done in the step that has ended with this batch of an epoch."""
+        self._counts = {
+            size: counts
+            for size, counts in self._counts.items()
+            if counts.setdefault(batch % size, count) == count
+        }
+
+    def count_at(self, batch: int, mean: float) -> float:
+        """Return how often it is due at this batch, or `mean` if no period says so."""
+        size = min(self._counts, default=0)
+        return self._counts[size].get(batch % size, mean) if size else mean

@@ -9,10 +9,10 @@ Where that leaves it far behind, the batch is *idle*: its hooks run, and the opt
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 
-from dd_lightning.learner.clock.landing import NEAR, landing, with_tens
+from dd_lightning.learner.clock.landing import NEAR, Period, landing, with_tens
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loops.trainer_return import RateState
 
@@ -77,6 +77,7 @@ class TrainerClock:
         self._logged_until = 0  # the position up to which loggers have had steps
         self._seen: Counter[Any] = Counter()  # "steps", "batches", "calls", and by scheduler
         self._owed: dict[Any, float] = {}  # fractions of a call, by the same keys
+        self._periods = defaultdict[Any, Period](Period)  # likewise
         self._later: tuple[Any, int] = (None, 0)  # the steps of later epochs, and for what
 
     # ------------------------------------------------------------------ where it is
@@ -177,7 +178,8 @@ class TrainerClock:
             return Plan(self._landing(int(most), batches, may_train=False), is_idle=True)
         if is_far:
             return Plan(max(0, int(min(lag, most))), is_idle=lag > most)
-        if not batches and lag <= NEAR:  # scripts set things up in an epoch's first batch
+        is_unknown = not self._is_automatic and self._seen["steps"] < OBSERVED
+        if (is_unknown or not batches) and lag <= NEAR:  # an epoch's first batch sets things up
             return Plan(0)
         skipped = self._landing(int(lag), batches)
         return Plan(int(most) if lag - most > NEAR else max(0, int(min(skipped, most))))
@@ -291,9 +293,10 @@ class TrainerClock:
                 if configs and not self.has_scheduled:
                     self._loop._update_learning_rates("step", update_plateau_schedulers=False)
                 continue
-            self._count(self._due("calls"), size, size * is_new)
+            self._count(self._due("calls", self._batches + size), size, size * is_new)
             for config in configs:
-                for _ in range(0 if config.reduce_on_plateau else self._due(config.scheduler)):
+                due = 0 if config.reduce_on_plateau else self._due(config.scheduler, self._batches)
+                for _ in range(due):
                     config.scheduler.step()
         if steps and self._learner.counter is not None:
             self._learner.rates.schedules.accept_rates()
@@ -303,9 +306,10 @@ class TrainerClock:
         """Whether the schedulers have been at this step, since a checkpoint has them ahead."""
         return 0 < self.step <= self.scheduled_until
 
-    def _due(self, what: Any) -> int:
-        """Return how often the script would have called this in a step that is skipped."""
-        calls, self._owed[what] = divmod(self._owed.get(what, 0.5) + self._per_step(what), 1)
+    def _due(self, what: Any, batch: int) -> int:
+        """Return how often the script would have called this in the step that ends with `batch`."""
+        count = self._periods[what].count_at(batch, self._per_step(what))
+        calls, self._owed[what] = divmod(self._owed.get(what, 0.5) + count, 1)
         return int(calls)
 
     def _count(self, steps: int = 0, batches: int = 0, logged: int = 0) -> None:
@@ -337,7 +341,10 @@ class TrainerClock:
         if self._is_automatic or not progress.is_last_batch or not self._seen["steps"]:
             self._seen.update(steps=1, batches=batches, calls=calls)
             if self._rates is not None and not progress.is_last_batch:
-                self._seen.update(self._rates.calls_since())
+                by_scheduler = self._rates.calls_since()
+                self._seen.update(by_scheduler)
+                for what, count in {"calls": calls, **by_scheduler}.items():
+                    self._periods[what].saw(self._batches, count)
         is_streams_end = progress.is_last_batch and math.isinf(self._trainer.num_training_batches)
         self.is_repeated = self.lag <= 0 and not (self.is_idle or is_streams_end)
         if not self.is_repeated:

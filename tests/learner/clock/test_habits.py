@@ -35,6 +35,7 @@ QUICK = {
     ("BackboneFinetuning", "rolled back"),
     ("StochasticWeightAveraging", "late"),
     ("GAN by epochs", "slow"),
+    ("GAN with a critic", "slow"),
     ("rate by global_step", "restarted"),
     ("one cycle", "fast"),
     ("anneals in buffers", "rolled back"),
