@@ -262,13 +262,16 @@ class StreamDataModule(pl.LightningDataModule):
         except SettingError:
             return None
 
-    def validation_set(self, ingredient: Ingredient, setting: str = "validation") -> list[Any]:
-        """Draw at most `validation_samples` samples from the ingredient's sources.
+    def validation_set(
+        self, ingredient: Ingredient, setting: str = "validation", is_whole: bool = False
+    ) -> list[Any]:
+        """Draw at most `validation_samples` samples from the ingredient's sources, or all.
 
         Raises:
             ValueError: there is no validation sample, or too many samples are bad.
         """
         account = Account()
+        count = None if is_whole else self.validation_samples
         sources = ingredient.sources
         inspectors = {
             source.name: Inspector(source.name, len(source.files), account, self.max_skipped)
@@ -280,10 +283,10 @@ class StreamDataModule(pl.LightningDataModule):
             return ingredient.make_feed(stream, inspectors[source.name], 1)
 
         if self.order == MIXED:
-            samples = draw_validation(sources, feed, self.validation_samples)
+            samples = draw_validation(sources, feed, count)
         else:
             with closing(Mixture([feed(source, Mixing()) for source in sources])) as mixture:
-                samples = mixture.take(self.validation_samples)
+                samples = mixture.take(count)
         if sources and not samples:
             why = "; ".join(account.lines_of("skipped")) or self.listed.held_out
             raise SettingError(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import logging
+import random
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property, partial
@@ -19,8 +19,6 @@ from .prepare import check_settings, whole_number
 from .shares import Source
 from .sources import Sources, class_names, find_training, find_validation
 from .text import encoder_of, text_ingredient
-
-log = logging.getLogger(__name__)
 
 
 class _ImageDataModule(StreamDataModule):
@@ -106,15 +104,11 @@ class ClassStreamDataModule(_ImageDataModule):
         seen = len(set(labels))
         is_cut = len(samples) == self.validation_samples
         has_few_classes = 2 * seen <= min(len(self.classes), len(labels) // 4)
-        if is_cut and has_few_classes:
-            log.warning(
-                "data: the validation data seems sorted by class: its first %d images have only %d "
-                "of %d classes: set task.data.validation_samples=null",
-                len(samples),
-                seen,
-                len(self.classes),
-            )
-        return samples
+        if not (is_cut and has_few_classes):
+            return samples
+        # The data is sorted by class, so only all of it can give a fair sample.
+        whole = self.validation_set(self._images(sources, self.formats, train=False), is_whole=True)
+        return random.Random(0).sample(whole, len(samples))
 
 
 class CaptionStreamDataModule(_ImageDataModule):

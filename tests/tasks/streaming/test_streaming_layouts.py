@@ -294,15 +294,12 @@ def test_the_captions_of_a_row(stream, photos, cells, expected):
     assert set(numbers_in(train(stream(photos, CaptionStreamDataModule), 12))) == expected
 
 
-@pytest.mark.parametrize(("run", "samples", "warns"), [(20, 16, 1), (20, None, 0), (1, 16, 0)])
-def test_validating_on_only_the_first_classes_is_told(
-    stream, tmp_path, caplog, run, samples, warns
-):
+def test_validation_data_that_is_sorted_by_class_is_drawn_from_all_classes(stream, tmp_path):
     for name in ("train.tar", "val.tar"):
-        put(tmp_path / "data" / name, tar_of(pair(n, cls=b"%d" % (n // run)) for n in range(40)))
-    data = stream(tmp_path / "data", ClassStreamDataModule, classes=40, validation_samples=samples)
-    data.val_dataloader()
-    assert caplog.text.count("sorted by class") == warns
+        put(tmp_path / "data" / name, tar_of(pair(n, cls=b"%d" % (n // 30)) for n in range(90)))
+    data = stream(tmp_path / "data", ClassStreamDataModule, classes=3, validation_samples=24)
+    labels = [label for batch in data.val_dataloader() for label in batch["labels"].tolist()]
+    assert len(labels) == 24 and set(labels) == {0, 1, 2}
 
 
 @pytest.mark.parametrize("dtype", ["uint16", "int32", "int64"])
