@@ -81,6 +81,7 @@ class Diary:
         self.disk.mkdir(parents=True, exist_ok=True)
         self.learner = None
         self.is_idle = lambda: False  # in a Trainer's batch that trains nothing
+        self.position = lambda: self.learner().steps
         self.made = 0
         self._file = folder / f"rank-{os.environ.get('RANK', 0)}.jsonl"
         self._steps = steps
@@ -96,7 +97,7 @@ class Diary:
                 dist.barrier()
             os.kill(os.getpid(), self._signal)
         self._ids += ids.tolist()
-        self._position = self.learner().read_position()
+        self._position = self.position()
 
     def stepped(self, optimizer):
         if self.is_idle():
@@ -239,6 +240,7 @@ def trainer(script, diary):
     options = QUIET | {"enable_checkpointing": True, "devices": script.ranks, "callbacks": [saver]}
     options["accumulate_grad_batches"] = script.accumulated
     fitter = pl.Trainer(**options, strategy=strategy, max_steps=MAX_STEPS)
+    diary.position = lambda: fitter.global_step
     validation = DataLoader(script.samples()[:BATCH_SIZE], BATCH_SIZE) if script.validates else None
     fitter.fit(Module(), script.loader(), validation, ckpt_path="last")
 
