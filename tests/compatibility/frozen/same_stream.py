@@ -1,4 +1,4 @@
-"""The run warns of one stream behind two shuffle buffers."""
+"""One stream behind two shuffle buffers is refused."""
 
 import toy
 import webdataset as wds
@@ -11,11 +11,15 @@ class Stream(IterableDataset):
 
 
 def main():
-    toy.fit(DataLoader(Stream(), 32))
+    try:
+        toy.fit(DataLoader(Stream(), 32))
+    except ValueError as refusal:
+        return str(refusal)
+    return ""
 
 
 def check(first, second, log):
-    assert "train on the same" in log
+    assert "train on the same" in first + second
 
 
 if __name__ == "__main__":
