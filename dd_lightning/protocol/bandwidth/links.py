@@ -166,6 +166,7 @@ class Links:
         self.merge_s = MovingAverage()
         self._roomy_rounds = 0  # in a row
         self._has_had_room = False
+        self._few_since_s = math.inf  # from when the links have left too few merges
         self._step_s = MovingAverage()  # smoothed, so that uneven steps change no allowance
         self._links: dict[str, Link] = run.by_learner({})
 
@@ -340,15 +341,22 @@ class Links:
                 direction.allow(min(fitting, self.full), patience)
             if link.fields() != before:
                 self._announce(member, link, before, now)
-        shares = [self.of(member).up.allowance.share for member in active]
-        if (self.stretch > 1 or min(shares, default=1) < 1) and run.max_steps:
-            planned = run.max_steps / run.config.algorithm.sync_every
-            text = too_few_merges(planned, self.stretch, shares)
-            if text and not any(map(self.cpu_limit, active)):  # that cause has its own warning
-                run.warn_once("few merges", text)
-        else:
-            run.withdraw("few merges")
+        self._forecast(active, now)
         return True
+
+    def _forecast(self, active: Sequence[Member], now: float) -> None:
+        """Warn if the links leave too few merges, and have done so for more than a busy moment."""
+        run = self.run
+        shares = [self.of(member).up.allowance.share for member in active]
+        is_limited = self.stretch > 1 or min(shares, default=1) < 1
+        if not (is_limited and run.max_steps):
+            run.withdraw("few merges")
+        planned = (run.max_steps or 0) / run.config.algorithm.sync_every
+        text = too_few_merges(planned, self.stretch, shares) if is_limited else ""
+        self._few_since_s = min(self._few_since_s, now) if text else math.inf
+        is_lasting = now + self.interval_s >= self._few_since_s + CLEAR_S  # at the next round
+        if is_lasting and not any(map(self.cpu_limit, active)):  # that cause has its own warning
+            run.warn_once("few merges", text)
 
     def _is_roomy(self, active: Sequence[Member]) -> bool:
         """Count a round, and return whether there has been room during a whole cycle of them."""

@@ -156,6 +156,17 @@ def test_a_run_says_early_when_its_links_leave_too_few_merges(links, steps, warn
     assert ("not expected to beat one site" in said) == warns
 
 
+@pytest.mark.parametrize(("busy_s", "warns"), [(1.0, False), (30.0, True)])
+def test_a_busy_moment_of_a_quick_run_is_no_reason_to_give_it_up(busy_s, warns):
+    specs = [Spec(steps=300, step_s=0.02, latency=0.001, transfer=0.005, down=0.005) for _ in "01"]
+    fleet = LinkFleet(specs, 0, algorithm={"fragments": 12, "sync_every": 12, "apply": "auto"})
+    for learner in "01":
+        change_link(fleet, 0.3, learner, 0.2, 0.2)
+        change_link(fleet, 0.3 + busy_s, learner, 0.005, 0.005)
+    rows = fleet.run().events("warning")
+    assert any("not expected to beat one site" in row["text"] for row in rows) == warns
+
+
 def test_a_link_that_recovers_gets_the_main_copy_again():
     fleet = fleet_of(GOOD, GOOD, steps=150)
     change_link(fleet, 20, "1", 3.0, 3.0)
