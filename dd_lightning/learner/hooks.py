@@ -502,6 +502,7 @@ class LearnerHooks(Strategy):
         trainer, learner = self._trainer, self._joined
         intervals = (config.interval for config in trainer.lr_scheduler_configs)
         learner.data.is_by_epochs = "epoch" in intervals
+        learner.horizons.schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         learner.data.has_length = trainer.max_epochs not in (-1, IMPLICIT_EPOCHS)
         if trainer.max_epochs <= 0:
             return

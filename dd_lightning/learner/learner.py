@@ -29,6 +29,7 @@ from dd_lightning.learner.announcement import Announcement, tell
 from dd_lightning.learner.checks.base import Closure, Training
 from dd_lightning.learner.checks.foreign_weights import require_reachable_weights
 from dd_lightning.learner.checks.guard import guarded
+from dd_lightning.learner.checks.horizons import Horizons
 from dd_lightning.learner.checks.last_weights import Trail, Uploaded
 from dd_lightning.learner.checks.ranks import RanksAgree
 from dd_lightning.learner.checks.refits import FINISHED, Finished, remember_weights
@@ -172,6 +173,7 @@ class Learner(Pacing):
         self.counter: StepCounter | None = None  # from `start` to `leave`
         self.data = LearnerData(self.adapter)
         self._watch = TrainingWatch()
+        self.horizons = Horizons()
         self._module = self._named(self._bare)
         self.epoch_hooks = EpochHooks(self._module, self._keep_schedules)
         self._has_stepped = False  # in this process
@@ -265,7 +267,8 @@ class Learner(Pacing):
         """This learner's part of the data."""
         welcome = self.welcome
         planned = welcome.config["learners"] or 0
-        return DataSlot(welcome.data_slot, self.num_data_slots, welcome.config["seed"], planned)
+        seed = welcome.config["seed"]
+        return DataSlot(welcome.data_slot, self.num_data_slots, seed, planned, welcome.divides)
 
     @torch.compiler.disable
     def step(
@@ -359,6 +362,8 @@ class Learner(Pacing):
         self.join()
         # A loop's `max_steps` may have been counted in whole epochs, and would never be reached.
         divides = self.max_steps is None
+        if not self.data.prepared:
+            self.horizons.schedulers = list(self.schedulers)
         options = self.adapter.options
         loader = for_training(
             loader, options, self.slot, divides=divides, beside=self.data.prepared
@@ -807,6 +812,7 @@ class Learner(Pacing):
         is_compared = session.syncers and session.config.learners != 1 and self._earlier is None
         for message in self.data.news(session, bool(is_compared)):
             self._say(message)
+        self.horizons.after_step(self.data)
         if self.adapter.companions and not self._has_stepped:
             self.epoch_hooks.begin()
         self._has_stepped = True

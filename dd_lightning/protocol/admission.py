@@ -554,6 +554,7 @@ class Admission:
             waits_for_room=needs_places_ahead(run),
             started=run.start.began_ms,
             release=__version__,
+            divides=run.divides,
             is_new_id=run.arrivals.joins[member.learner] == 1,
         )
         run.say(member.session, Welcome(**fields | member.welcome))

@@ -584,6 +584,7 @@ class Welcome(Message):
     started: int = 0  # Unix time in ms at which this start of the syncer began
     position: int | None = None  # where a new process that follows the run begins its schedule
     pace: int = 1  # as in `Pull`, until one comes
+    divides: bool = True  # a script's epochs among the learners, under data="auto"
     rollbacks: int | None = None  # that the run has had; None: the syncer has lost its records
     compare: bool = False  # its first download waits for `Progress.digests`
     is_new_id: bool = False  # the run knows of no earlier join under this id
@@ -609,6 +610,7 @@ class SlotGiven(Message):
     count: Count
     seed: int
     learners: Count = 0  # that are planned; 0: there is no plan
+    divides: bool = True  # as in `Welcome`
 
 
 class Lease(OfGeneration):

@@ -419,6 +419,7 @@ class RunState:
         self.links = Links(self)
         self.positions = DataPositions()
         self.dealer = Dealer(self)
+        self.divides = True  # a script's epochs among the learners
         self.tokens = Tokens()
         self._total: tuple[int, float] | None = None  # tokens_merged after so many merges
         # rounds
@@ -713,6 +714,7 @@ class RunState:
             "meaning": asdict(self.meaning),
             "positions": self.positions.state(),
             "cursors": self.dealer.state(),
+            "divides": self.divides,
             **self.fragments.state(),
             **self.arrivals.state(),
             **self.exits.state(self.handed_in),
@@ -751,6 +753,7 @@ class RunState:
         self.meaning = Meaning(**state["meaning"])
         self.positions = DataPositions(state["positions"])
         self.dealer.restore(state["cursors"])
+        self.divides = state["divides"]
         for part in (self.fragments, self.arrivals, self.exits, self.tokens):
             part.restore(state)
         made = [(epoch, number) for epoch, number in state["versions"]]

@@ -145,11 +145,15 @@ def _migrate_state(state: Mapping[str, Any], path: Path) -> State:
 def _migrate_core(stored: Mapping[str, Any], path: Path) -> State:
     core = _absent_keys(stored) | dict(stored)
     core.setdefault("cursors", [])  # before 10
+    core.setdefault("divides", False)  # before 10, a script's epochs were whole
     # Before 9 each of several syncers had a run's id of its own.
     core["run_id"] = core.pop("first_run", "") or core["run_id"]
     # Up to 9 a script's arguments were masked by other rules, so their checksums say nothing.
     known = core["learner_settings"].items()
-    core["learner_settings"] = {name: sums for name, sums in known if "task.arguments" not in sums}
+    unknown = dict.fromkeys(("task.data.sequence_length", "task.data.encoding"), "")
+    core["learner_settings"] = {
+        name: unknown | sums for name, sums in known if "task.arguments" not in sums
+    }
     if "lines" not in core:  # before 6
         core["lines"] = [[[epoch, n], [0, max(0, n - 1)]] for epoch, n in core["versions"]]
     if "line_tokens" not in core:  # before 7

@@ -179,6 +179,13 @@ def test_syncer_and_scripts_resume_with_their_commands_and_keys(release, start, 
     resume_own(release, start, settings_of_own(), ["--cut", cut_of("own")] * from_cut)
 
 
+@pytest.mark.parametrize("release", ["519c8c0"], indirect=True)
+def test_a_run_that_was_stored_with_whole_epochs_keeps_them(release, start):
+    resume_own(release, start, settings_of_own(), [])
+    saved = torch.load(max(Path("a").glob("last*.ckpt"), key=os.path.getmtime), weights_only=True)
+    assert (saved["global_step"], saved["epoch"]) == (STEPS, STEPS // 32)  # 32 batches an epoch
+
+
 @since_0_2
 @pytest.mark.parametrize("from_cut", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_syncer_without_its_disk_resumes_from_the_mirror(release, start, from_cut):

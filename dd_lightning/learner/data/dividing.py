@@ -44,7 +44,7 @@ def for_training(
     elif hasattr(loader, "dealt"):
         return loader.dealt(slot)
     elif options.deals and slot.learners != 1 and not is_shard(loader):
-        is_divided = is_asked or (divides and options.data == "auto")
+        is_divided = is_asked or (divides and slot.divides and options.data == "auto")
         learners = (slot.learners or (slot.count if is_asked else 1)) if is_divided else 1
         if has_indices(loader):
             loader = _copy_of(loader) if copies or is_asked else loader

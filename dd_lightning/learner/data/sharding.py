@@ -48,13 +48,15 @@ _MARK = "_dd_lightning_slot"  # attribute of a data set that is a learner's part
 class DataSlot:
     """A learner's part of the data: number `index` of `count`. `seed` is the run's.
 
-    The run has planned `learners` learners, or has no plan if that is 0.
+    The run has planned `learners` learners, or has no plan if that is 0. It `divides` epochs among
+    them by default, unless it was stored with whole ones.
     """
 
     index: int
     count: int
     seed: int = 0
     learners: int = field(default=0, compare=False, repr=False)
+    divides: bool = field(default=True, compare=False, repr=False)
 
     def shard(self, data: Any) -> Any:
         """Return this learner's part of a `DataLoader`, a data set or a stream.

@@ -54,7 +54,7 @@ def ask_slot(options: Options, runtime: Runtime | None = None) -> DataSlot:
 def _promise(options: Options, ask: Callable[[], SlotGiven]) -> DataSlot:
     options.require_syncer()
     given = _PROMISED[options.identity] = _KNOWN[options.identity] = of_rank_zero(ask, SlotGiven)
-    return DataSlot(given.index, given.count, given.seed, given.learners)
+    return DataSlot(given.index, given.count, given.seed, given.learners, given.divides)
 
 
 def _ask_or_recall(options: Options) -> SlotGiven:
@@ -118,7 +118,7 @@ def check_promise(options: Options, welcome: Welcome) -> None:
     count = welcome.num_data_slots
     seed = welcome.config["seed"]
     _KNOWN[options.identity] = SlotGiven(
-        welcome.run_id, index, count, seed, welcome.config["learners"] or 0
+        welcome.run_id, index, count, seed, welcome.config["learners"] or 0, welcome.divides
     )
     given = _PROMISED.pop(options.identity, None)
     if given is not None and given.run_id == welcome.run_id and given.index != welcome.data_slot:

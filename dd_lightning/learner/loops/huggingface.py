@@ -159,6 +159,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         )
         if args.max_steps <= 0:
             learner.data.is_by_epochs = learner.data.ends_by_epochs = True
+            learner.horizons.schedulers = list(learner.schedulers)
             learner.data_report.steps = 0 if state.global_step else state.max_steps
         if state.global_step:
             own = state.stateful_callbacks.get(CHECKPOINT_KEY, {})

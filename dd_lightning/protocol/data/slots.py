@@ -47,9 +47,8 @@ class DataSlots:
                 name: promised for name, promised in self._promised.items() if promised != slot
             }
             self._promised = others | {join.learner: slot}
-        given = SlotGiven(
-            run.run_id, slot % count, count, run.config.seed, run.config.learners or 0
-        )
+        planned = run.config.learners or 0
+        given = SlotGiven(run.run_id, slot % count, count, run.config.seed, planned, run.divides)
         run.say(session, given)
 
     def give(self, join: Join, now: float) -> bool:

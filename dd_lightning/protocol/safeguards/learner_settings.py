@@ -14,7 +14,10 @@ OF_SAMPLES = {f"task.data.{key}" for key in ("train", "text", "path", "source", 
 
 
 class LearnerSettings:
-    """Compares `Join.settings` with those of the learner's previous join, which `known` holds."""
+    """Compares `Join.settings` with those of the learner's previous join, which `known` holds.
+
+    An empty checksum there stands for a value that is not known.
+    """
 
     def __init__(self, run: WatchedRun, loss_watch: LossWatch) -> None:
         self._run = run
@@ -32,7 +35,7 @@ class LearnerSettings:
             return
         old = self.known.get(learner, new)
         self.known[learner] = new
-        keys = sorted(key for key in {*old, *new} if old.get(key) != new.get(key))
+        keys = sorted(key for key in {*old, *new} if old.get(key) not in ("", new.get(key)))
         if OF_SAMPLES.intersection(keys):
             self._loss_watch.has_new_data(member)
         # A process that has joined before took them then.

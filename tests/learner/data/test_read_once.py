@@ -19,6 +19,7 @@ import pytest
 import torch
 import webdataset as wds
 from lightning.fabric import Fabric
+from torch.optim.lr_scheduler import OneCycleLR
 from torch.utils.data import DataLoader, IterableDataset, Subset, WeightedRandomSampler
 
 from dd_lightning.errors import SettingError
@@ -450,6 +451,52 @@ def test_what_would_train_wrongly_is_refused_with_an_option_that_works(
     run = play(Story(**vars(story) | {"data": option[6:-1]}))
     assert len(set(run.trained)) >= 0.7 * SAMPLES
     assert story.kind == "shuffled" or not run.repeats
+
+
+def one_cycle(kind, rates):
+    """Return a loop by epochs whose schedule has the steps of its loader, as the script sees it."""
+
+    def schedule(net, loader, epochs):
+        optimizer = torch.optim.SGD(net.parameters())
+        optimizer.register_step_pre_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
+        return optimizer, OneCycleLR(optimizer, 0.01, epochs * len(loader))
+
+    def own_loop(net, loaders, options, _, epochs):
+        optimizer, scheduler = schedule(net, loaders[0], epochs)
+        with Learner(net, optimizer, scheduler=scheduler, **options) as learner:
+            for batch in epochs_of([learner.prepare(loaders[0])], epochs):
+                net(**batch)["loss"].backward()
+                optimizer.step()
+                scheduler.step()
+                learner.step(8)
+
+    def with_trainer(net, loaders, options, _, epochs):
+        optimizer, scheduler = schedule(net, loaders[0], epochs)
+
+        class Module(pl.LightningModule):
+            def training_step(self, batch, _):
+                return self.net(**batch)
+
+            def configure_optimizers(self):
+                return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+        module = Module()
+        module.net = net
+        strategy = DecoupledDiLoCoStrategy(**options)
+        pl.Trainer(**QUIET | {"max_epochs": epochs}, strategy=strategy).fit(module, loaders[0])
+
+    return own_loop if kind == "plain" else with_trainer
+
+
+@pytest.mark.parametrize("kind", ["plain", "trainer"])
+def test_a_schedule_that_counts_whole_epochs_is_refused_or_reaches_its_end(play, tmp_path, kind):
+    rates = []
+    story = Story(one_cycle(kind, rates), "shuffled", ((1, 40), (1, 40)), steps=None, epochs=1)
+    with pytest.raises(SettingError, match=r'OneCycleLR.*data="seed"'):
+        play(story)
+    (tmp_path / "run").rename(tmp_path / "refused")
+    play(Story(**vars(story) | {"data": "seed"}))
+    assert rates[-1] < 0.01 * max(rates)
 
 
 @pytest.mark.parametrize("loop", [trainer, plain])

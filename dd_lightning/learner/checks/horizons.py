@@ -1,0 +1,69 @@
+"""Refuses a scheduler whose length was counted in whole epochs, where the run divides them.
+
+Such a schedule would end in its middle, as a one-cycle schedule does at its highest rate.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from dd_lightning.learner.data.learner_data import LearnerData
+from dd_lightning.learner.errors import DataRefused
+
+LENGTHS = ("total_steps", "T_max", "total_iters", "num_training_steps")
+TOLERANCE = 0.05  # of a length, since each divided epoch is rounded up to whole steps
+TOO_LONG = (
+    "the scheduler ({name}) lasts {horizon} steps, which fits whole epochs. But an epoch is "
+    "divided among {learners} learners, so the training would end in the schedule's middle. Pass "
+    'data="seed" to keep whole epochs, or divide its length by {learners} and pass data="shard". '
+    "Under Lightning, `trainer.estimated_stepping_batches` is the right length."
+)
+
+
+def horizon_of(scheduler: Any) -> int:
+    """Return the steps that a scheduler of torch or transformers was given, or else 0."""
+    if parts := getattr(scheduler, "_schedulers", None):  # these follow each other, or are chained
+        last = horizon_of(parts[-1])
+        return last and last + int(max(getattr(scheduler, "_milestones", ()), default=0))
+    if (inner := getattr(scheduler, "scheduler", None)) is not None:  # accelerate has wrapped it
+        return horizon_of(inner)
+    function = next(iter(getattr(scheduler, "lr_lambdas", ())), None)
+    values = getattr(scheduler, "__dict__", {}) | getattr(function, "keywords", {})
+    return next((values[name] for name in LENGTHS if isinstance(values.get(name), int)), 0)
+
+
+class Horizons:
+    """Looks at the schedulers that move between a process's first two steps.
+
+    Attributes:
+        schedulers: a Trainer's, or those that a plain loop had made before its loader was divided.
+    """
+
+    def __init__(self) -> None:
+        self.schedulers: list[Any] = []
+        self._steps = 0
+        self._positions: list[Any] = []  # after the first step
+
+    def after_step(self, data: LearnerData) -> None:
+        """Raise DataRefused after the second step, if a schedule would be cut short."""
+        self._steps += 1
+        if self._steps == 1:
+            self._positions = list(map(_position, self.schedulers))
+        if self._steps != 2 or (learners := data.shortening) == 1:
+            return
+        for scheduler, before in zip(self.schedulers, self._positions, strict=False):
+            horizon = horizon_of(scheduler)
+            if horizon and _position(scheduler) != before and _fits_whole_epochs(horizon, data):
+                name = type(scheduler).__name__
+                raise DataRefused(TOO_LONG.format(name=name, horizon=horizon, learners=learners))
+
+
+def _fits_whole_epochs(horizon: int, data: LearnerData) -> bool:
+    if data.position.is_trainers:  # it knows its epochs
+        return math.isclose(horizon, data.shortening * data.report.steps, rel_tol=TOLERANCE)
+    return any(horizon % length == 0 for length in data.whole_lengths)
+
+
+def _position(scheduler: Any) -> Any:
+    return getattr(getattr(scheduler, "scheduler", scheduler), "last_epoch", None)
