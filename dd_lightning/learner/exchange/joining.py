@@ -149,6 +149,8 @@ class Joining:
             via=options.identity.via,
             plugins=(states, CutLink(), FilesLink(self._files)),
         )
+        if isinstance(link, DownloadingLink):
+            link.stays = True
         comm = self._runtime.make_comm(link, values.infos)
         comm.traffic.keeps_theta = self.adapter.keeps_global
         comm.staging = values.staging

@@ -43,7 +43,7 @@ class DownloadingLink(LearnerLink):
 
     _lacking: dict[int, Version] | None = None  # from the release on
     is_released = False  # then a failure ends only the download
-    stays = True  # after the release, since the learner may have a result to hand in
+    stays = False  # after the release, since the learner may have a result to hand in
 
     def stay_no_longer(self) -> None:
         """The result is handed in, or there is none."""
