@@ -297,6 +297,19 @@ class StopsOnAPlateau(Habit):
         self.log("score", 100.0 if is_missed else -float(self.current_epoch))
 
 
+class WarmUpByHand(Habit):
+    """The warm-up of Lightning's manual, after which a scheduler goes on from the last rate."""
+
+    def optimizer_step(self, epoch, index, optimizer, closure):
+        optimizer.step(closure=closure)
+        if self.global_step < 17:
+            optimizer.param_groups[0]["lr"] = RATE * (self.global_step + 1) / 17
+
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        return [optimizer], [lrs.StepLR(optimizer, 2, 0.5)]
+
+
 class Gan(Habit):
     """Two optimizers step in each batch. One rate falls with each step, and one with each epoch."""
 

@@ -14,10 +14,12 @@ from typing import Any, NamedTuple
 
 from dd_lightning.learner.clock.landing import NEAR, Period, landing, with_tens
 from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.loops.trainer_rates import RatesByHand
 from dd_lightning.learner.loops.trainer_return import RateState
 
 MOST_LISTED = 10_000  # later epochs count as equal in the length of a whole fit
 SHOWN = "shown"  # in a checkpoint: the position that its counters show
+BY_HAND = "by_hand"  # likewise: whether its last step has set the learning rates itself
 OBSERVED = 10  # steps of manual optimization, from which its habits are known
 
 
@@ -45,6 +47,15 @@ class Plan(NamedTuple):
     is_idle: bool = False
 
 
+class BeforeSkip(NamedTuple):
+    """What a Trainer needs to take a skip back."""
+
+    step: int
+    global_step: int
+    batches: int
+    rates: RateState
+
+
 class TrainerClock:
     """The position that a Trainer's counters show, and how they get to the learner's.
 
@@ -66,6 +77,9 @@ class TrainerClock:
         self.step: int = learner.start_step + learner.own_steps if shown is None else shown
         is_ahead = shown is None and learner.saved_position() > self.step
         self.scheduled_until = learner.saved_position() if is_ahead else 0
+        self.by_hand = RatesByHand(trainer, bool(learner.saved_notes().get(BY_HAND)))
+        self._before_skip: BeforeSkip | None = None  # of the present step, if rates were set
+        self._made: int | None = None  # the position of a step whose last hooks are running
         learner.loop_notes = self._notes
         self.has_moved = self.is_idle = self.is_repeated = self.has_missed_epoch = False
         self.has_stepped_idly = False
@@ -106,7 +120,8 @@ class TrainerClock:
         counter = self._learner.counter
         has_stepped = self._learner.own_steps > self._before[1] or self.has_stepped_idly
         has_stepped |= counter is not None and counter.step_is_open
-        return {SHOWN: self.step + bool(self._open and has_stepped)}
+        by_hand = self.by_hand.were_set or self.by_hand.are_set
+        return {SHOWN: self.step + bool(self._open and has_stepped), BY_HAND: by_hand}
 
     @property
     def is_at_epochs_end(self) -> bool:
@@ -163,6 +178,8 @@ class TrainerClock:
         lag = math.inf if self.is_over else self.lag
         if lag <= 0:
             return Plan(0)
+        if self.by_hand.end is not None:
+            return Plan((self.by_hand.end - self.step) // 2, is_idle=True)
         batches = self._batches if self._steps_in_epoch() else 0  # else the next epoch's
         most = min(self._steps_in_epoch(batches), self._steps_to_limit()) - 1
         if most > 0 and self._is_in_last_interval(most):
@@ -246,7 +263,12 @@ class TrainerClock:
         self.is_repeated = False
         if not self._open:
             skipped, self.is_idle = self._plan()
+            self._before_skip = None
+            if skipped and self.by_hand.were_set and self._is_automatic:
+                counters = self.step, self._trainer.global_step, self._batches
+                self._before_skip = BeforeSkip(*counters, RateState(self._trainer))
             self._skip(skipped)
+            self.by_hand.begin_step()
             self.has_moved |= self.is_idle
             self._has_trained |= not self.is_idle
             self._has_trained_in_epoch |= not self.is_idle
@@ -348,6 +370,7 @@ class TrainerClock:
         is_streams_end = progress.is_last_batch and math.isinf(self._trainer.num_training_batches)
         self.is_repeated = self.lag <= 0 and not (self.is_idle or is_streams_end)
         if not self.is_repeated:
+            self._made = self.step
             self.step += 1
             return
         self._count(-calls, -batches, -1 if self._is_automatic else -batches)
@@ -357,6 +380,27 @@ class TrainerClock:
 
     # ------------------------------------------------------------------ going back
 
+    def after_end_hooks(self) -> None:
+        """Take back a skip that has passed the last step at which the script sets its rates."""
+        position = self._made
+        before = self._before_skip
+        self._made = None
+        if position is None or not self._is_automatic or self.is_over:
+            return
+        is_probe = self.by_hand.end is not None and self.is_idle
+        goes_back = self.by_hand.end_step(position, has_skipped=before is not None)
+        self._count(logged=-(is_probe or goes_back))
+        if before is None or not goes_back:
+            return
+        self._count(before.global_step - self._trainer.global_step, before.batches - self._batches)
+        self._logged_until = max(self._logged_until, position)
+        self.step = before.step
+        self.is_repeated = True
+        self._loop.batch_progress.is_last_batch = False
+        before.rates.restore()
+        if self._learner.counter is not None:
+            self._learner.rates.schedules.accept_rates()
+
     def begin_again(self, global_step: int) -> None:
         """Put the counters of steps and batches at position 0. Loggers' steps stay."""
         batches = self._loop.batch_progress
@@ -365,5 +409,6 @@ class TrainerClock:
         batches.reset_on_run()
         self._logged_until = max(self._logged_until, self.step)
         self.step = self._dropped = self.scheduled_until = 0
+        self.by_hand = RatesByHand(self._trainer, were_set=False)
         self._has_trained = False
         self.has_moved = True

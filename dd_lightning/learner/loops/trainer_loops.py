@@ -401,6 +401,7 @@ class TrainerLoops:
             yield
         strategy._after_batch()
         self.clock.after_batch()
+        self.clock.after_end_hooks()
         if not self._is_automatic:
             self.plan_length()
         if self.clock.has_moved and not self._has_warned and self._learner.counter is not None:
@@ -427,7 +428,9 @@ class TrainerLoops:
             yield True
             return
         self.clock.after_batch()
+        self.clock.by_hand.look()
         yield not (self.clock.is_repeated or self.clock.has_scheduled)
+        self.clock.by_hand.accept()
         if self._trainer.lr_scheduler_configs and self._learner.counter is not None:
             self._learner.rates.schedules.accept_rates()
 

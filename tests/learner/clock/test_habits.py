@@ -12,7 +12,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.data.sharding import DataSlot
 from tests.support import habits
-from tests.support.habits import BATCHES, EPOCHS, HABITS, STEPS
+from tests.support.habits import BATCHES, EPOCHS, HABITS, STEPS, WarmUpByHand
 from tests.support.loops import Net
 from tests.support.virtual_scripts import Events, VirtualRun
 
@@ -98,6 +98,27 @@ def test_a_learner_goes_on_from_a_checkpoint_that_the_run_has_left_behind(play, 
     script = functools.partial(HABITS[habit], resumes=True)
     run = play(script, Events(slowness=1.5, restart_at=21, rollback=rollback))
     check(run, plain_run(HABITS[habit]))
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        Events(late_by=40),
+        Events(slowness=4.0),
+        pytest.param(Events(slowness=2.5), marks=pytest.mark.slow),
+        pytest.param(Events(slowness=1.5, rollback=(55, 15)), marks=pytest.mark.slow),
+        pytest.param(Events(slowness=3.0, restart_at=3), marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+def test_a_warm_up_by_hand_reaches_its_rate_whatever_is_skipped(play, events):
+    run = play(functools.partial(WarmUpByHand, resumes=True), events)
+    plain = plain_run(WarmUpByHand)
+    for learner in (0, 1):
+        later = [(step, noted) for step, _, noted in run.rates(learner) if step >= 30]
+        assert len(later) >= 5
+        assert later == [(step, plain.rates[step][2]) for step, _ in later]
+        assert last_training(run, learner).trainer.global_step == plain.trainer.global_step
 
 
 @pytest.mark.parametrize("slowness", [2.0, 3.0])
