@@ -44,6 +44,8 @@ from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.optimizers import parameter_ids
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.process.stopping import at_end_of_script, relay_to_spawned_ranks
+from dd_lightning.learner.shards import is_sharded
+from dd_lightning.learner.state.entries import held_by
 from dd_lightning.learner.wrappers import locals_of_caller, unwrapped
 from dd_lightning.lightnings import FABRICS
 
@@ -463,8 +465,10 @@ class FabricStrategy:
         is_again = optimizer in self._stepped
         self._stepped.append(optimizer)
         if is_again or len(self._stepped) == len(self._optimizers):
+            waiting = [other for other in self._optimizers if other not in self._stepped]
             self._stepped = []
-            learner.boundary()
+            with _open_graphs_kept(waiting):
+                learner.boundary()
             if learner.done:
                 learner.finish()
         return output
@@ -581,6 +585,16 @@ class FabricStrategy:
     def _inner(self) -> Any:
         """The hooks of the user's own strategy."""
         return super()
+
+
+def _open_graphs_kept(optimizers: list[Optimizer]) -> contextlib.AbstractContextManager[Any]:
+    """Let a merge write these optimizers' parameters between a forward and its backward pass.
+
+    A GAN's generator is there when its discriminator steps. That one gradient then uses the merged
+    weights, where autograd would refuse it.
+    """
+    whole = tuple(weight for weight in held_by(optimizers).values() if not is_sharded(weight))
+    return torch.autograd._unsafe_preserve_version_counter(whole)
 
 
 @contextlib.contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import importlib
+import itertools
 import pickle
 import signal
 import threading
@@ -108,6 +109,27 @@ def test_learners_with_the_same_batches_are_warned_of(syncer, door):
     for name in "01":
         LOOPS[door](Net(), Rows(7), 6, learner=name, data="none")
     assert any("0 and 1 train on the same batches" in w["text"] for w in running.events("warning"))
+
+
+def test_a_merge_may_come_while_a_generators_graph_is_open(syncer):
+    from lightning.fabric import Fabric
+
+    running = syncer(config(wait="overlap", overlap=0))
+    strategy = dd_lightning.FabricStrategy(ADDRESS, "0", max_steps=24, package="lightning.fabric")
+    fabric = Fabric(accelerator="cpu", devices=1, strategy=strategy)
+    parts = [torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)) for _ in range(2)]
+    (maker, of_maker), (critic, of_critic) = (fabric.setup(part, sgd(part)) for part in parts)
+    for index in itertools.count():
+        fake = maker(torch.randn(4, 2))
+        fabric.backward(critic(fake.detach()).tanh().mean())
+        of_critic.step()
+        if index % 2 and not strategy.learner.done:
+            fabric.backward(-critic(fake).tanh().mean())
+            of_maker.step()
+        if strategy.learner.done:
+            break
+    strategy.learner.end()
+    assert len(running.events("merge")) >= 10
 
 
 def sgd(model):
