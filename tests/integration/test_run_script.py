@@ -70,6 +70,15 @@ def test_a_program_that_does_not_take_part_is_told_its_strategy(tmp_path):
     assert 'ended without joining the run. A Trainer joins with strategy="' in done.stdout
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(TIMEOUT_S + 10)
+def test_a_refusal_of_the_scripts_data_ends_the_launch(tmp_path):
+    undealt = SCRIPT.replace("fit(model, loader)", "fit(model, torch.randn(9, 1, 8, 4))")
+    (tmp_path / "train.py").write_text(undealt)
+    done = run(tmp_path, "train.py", "1000000")
+    assert done.returncode == 1 and "train on the same batches" in done.stderr
+
+
 @pytest.mark.timeout(TIMEOUT_S + 10)
 def test_a_learner_is_killed_and_all_finish(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT.replace("\nloader =", f"{START_TOGETHER}\nloader ="))

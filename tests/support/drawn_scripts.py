@@ -283,7 +283,7 @@ class Training(pl.LightningModule):
 
     def train_dataloader(self):
         is_short = self.has("shorter_epochs") and self.current_epoch >= SECOND_PHASE
-        return torch.randn((BATCHES - 3 * is_short) * self.script.accumulated, 16)
+        return torch.zeros((BATCHES - 3 * is_short) * self.script.accumulated, 16)  # unused
 
     def configure_optimizers(self):
         self.make_optimizers()

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from dd_lightning.errors import NO_QUORUM, UNSAVED
+from dd_lightning.errors import NO_QUORUM, UNSAVED, ExitCode
 from dd_lightning.experiment.running.configs import write_configs
 from dd_lightning.experiment.running.finish import finish_run
 from dd_lightning.experiment.running.jobs import RunJobs
@@ -112,6 +112,7 @@ class Run:
         self._draw = draw
         self._outcome = Outcome()
         self._given_up: set[str] = set()  # the roles of learners
+        self._is_first_start = self._settings.resume is None  # of every process
         self._is_syncer_done = False
         self._alone: Patience | None = None  # with the syncers, once no learner is left
 
@@ -185,6 +186,7 @@ class Run:
         """Act on the processes that have ended. Raises ChildFailed if the run needs one."""
         for ended in self._jobs.reap():
             if ended.decision.what == RESTART:
+                self._is_first_start = False
                 continue
             if ended.name == EVALUATOR:  # the validation loss is missing, but training goes on
                 self._tell(str(ChildFailed(ended.process)))
@@ -217,6 +219,9 @@ class Run:
 
     def _learner_ended(self, ended: Ended) -> None:
         role, process, decision = ended
+        is_wrong = decision.code == ExitCode.WRONG_SETTING and self._settings.experiment.is_script
+        if is_wrong and self._is_first_start and self._settings.launcher.is_local:
+            raise self._failure(ended)  # every learner runs this script, and little is lost yet
         if decision.what == GIVE_UP:
             self._given_up.add(role)
             self._tell(str(self._failure(ended)))

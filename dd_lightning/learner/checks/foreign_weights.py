@@ -52,5 +52,5 @@ def require_reachable_weights(module: nn.Module, optimizers: Sequence[Any]) -> N
         names = sorted({type(optimizer).__name__ for optimizer in optimizers})
         raise SettingError(ELSEWHERE.format(names=", ".join(names)))
     if outside := stepped_outside(map(stepping, optimizers), module):
-        shapes_outside = some_names(str(list(parameter.shape)) for parameter in outside)
-        raise SettingError(OUTSIDE.format(shapes=shapes_outside))
+        described = (str(list(parameter.shape) or "a scalar") for parameter in outside)
+        raise SettingError(OUTSIDE.format(shapes=some_names(described)))

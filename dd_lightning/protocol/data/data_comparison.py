@@ -45,8 +45,8 @@ SAME_STREAM = (
 )
 SAME_BATCHES = (
     "learners {0} and {1} train on the same batches, so one of them adds nothing. Let the run deal "
-    "the data: leave out data= and own_order=, and in a plain loop iterate over "
-    "learner.prepare(loader). A script that draws its samples itself needs a seed of each "
+    "a DataLoader: leave out data= and own_order=, and in a plain loop iterate over "
+    "learner.prepare(loader). A script that draws its samples itself needs a seed for each "
     'learner, such as dd_lightning.data_slot().index. data="none" allows equal batches'
 )
 # Independent orders of one data set share at most half of their first halves, and do not correlate.
