@@ -170,6 +170,12 @@ class BatchDigest:
             return ""
         return hashlib.sha256(str(self._sums).encode()).hexdigest()[:16]
 
+    @property
+    def is_constant(self) -> bool:
+        """Whether the last batch had nothing new, as with a placeholder or a fixed grid."""
+        before = len(self._sums) - len(self._sums) // DIGEST_BATCHES
+        return set(self._sums[before:]) <= set(self._sums[:before])
+
 
 class StepCounter:
     """Counts micro-batches and optimizer steps between boundaries.

@@ -29,7 +29,6 @@ from dd_lightning.learner.announcement import Announcement, tell
 from dd_lightning.learner.checks.base import Closure, Training
 from dd_lightning.learner.checks.foreign_weights import require_reachable_weights
 from dd_lightning.learner.checks.guard import guarded
-from dd_lightning.learner.checks.horizons import Horizons
 from dd_lightning.learner.checks.last_weights import Trail, Uploaded
 from dd_lightning.learner.checks.ranks import RanksAgree
 from dd_lightning.learner.checks.refits import FINISHED, Finished, remember_weights
@@ -38,6 +37,7 @@ from dd_lightning.learner.checks.watch import TrainingWatch
 from dd_lightning.learner.clock.pacing import Pacing
 from dd_lightning.learner.counting import StepCounter, TokenCounter
 from dd_lightning.learner.data.dividing import for_training
+from dd_lightning.learner.data.horizons import Horizons
 from dd_lightning.learner.data.learner_data import Earlier, LearnerData
 from dd_lightning.learner.data.position import DataPosition
 from dd_lightning.learner.data.randomness import RandomStreams

@@ -119,7 +119,9 @@ class DataReport:
         self._has_stepped = True
         digest = "" if self._digest.is_over else self._digest.take()
         if digest and not is_dealt:  # two passes over ordered data begin alike
-            yield FirstBatches(generation=0, digest=digest, asks=asks)
+            yield FirstBatches(
+                generation=0, digest=digest, asks=asks and not self._digest.is_constant
+            )
         if not self._drawn.is_over:
             is_stream = self.training is None and not is_dealt
             self._drawn.is_over = not is_stream or mode == "none" or config.learners == 1

@@ -290,21 +290,30 @@ def warnings_of(running):
     return [row["text"] for row in running.events("warning")]
 
 
-def test_a_loop_that_repeats_anothers_batches_is_refused_also_without_the_block(syncer):
+@pytest.mark.parametrize("is_constant", [False, True])
+def test_a_loop_that_repeats_anothers_batches_is_refused_also_without_the_block(
+    syncer, is_constant
+):
     def loop(name):
-        optimizer, _ = loops.optimizer_of(model := Net())
+        optimizer = sgd(model := torch.nn.Linear(1, 1))
         learner = Learner(model, optimizer, max_steps=6, syncer=ADDRESS, learner=name)
         try:
             while not learner.done:
-                train(learner, model, optimizer)
+                model(torch.ones(1) + (not is_constant) * learner.own_steps).backward()
+                optimizer.step()
+                learner.step(1)
             learner.end()
         finally:
             learner.leave()
+        return learner.own_steps
 
     syncer(config(2, wait="never", quorum=1, min_learners=1))
-    loop("0")
-    with pytest.raises(ValueError, match=r"learner.prepare\(loader\)"):
-        loop("1")
+    assert loop("0") == 6
+    if is_constant:  # there is nothing to deal
+        assert loop("1") == 6
+    else:
+        with pytest.raises(ValueError, match=r"learner.prepare\(loader\)"):
+            loop("1")
 
 
 def test_the_data_slot_is_known_after_the_block(syncer):
