@@ -38,7 +38,7 @@ WAIT_S = 300
 ONE_OF_TWO = ("tests.together", ".", "2", "tests.compatibility.train")
 FOLDER = Path(__file__).parent / "releases"
 RELEASES = {file.stem: json.loads(file.read_text()) for file in sorted(FOLDER.glob("*.json"))}
-NEWEST = "519c8c0"  # what the others stored is opened in the slow suite
+NEWEST = "c7ae7a7"  # what the others stored is opened in the slow suite
 
 
 def having(command):
