@@ -128,19 +128,19 @@ FLOORS_PYTEST := OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest --hypothesis-p
 
 # The newest transformers would bring the package `kernels`, beside which version 5.0 loads no model.
 # Lightning's CLI calls a method that jsonargparse 5 has removed.
+# The newest pyarrow does not load beside NumPy 1, and does not tell pip so.
 $(FLOORS)/.installed: pyproject.toml
 	$(MAKE) environment VENV=$(FLOORS) PYTHON=$(LOWEST_PYTHON)
 	$(FLOORS_INSTALL) --editable '.[test,sweep]' transformers==5.0.0 \
-		'jsonargparse[signatures]<5' tensorboard
+		'jsonargparse[signatures]<5' tensorboard pyarrow==21.0.0
 	touch $@
 
 # The library is tested with transformers 4 and without datasets. The tasks need transformers 5.
-# The newest pyarrow does not load beside NumPy 1, and does not tell pip so.
 test-floors: $(FLOORS)/.installed
 	$(FLOORS)/bin/python -m pip uninstall --quiet --yes datasets
 	$(FLOORS_INSTALL) transformers==4.57.1
 	$(FLOORS_PYTEST) $(LIBRARY) --deselect $(NEEDS_DATASETS)
-	$(FLOORS_INSTALL) transformers==5.0.0 datasets==4.7.0 pyarrow==21.0.0 botocore
+	$(FLOORS_INSTALL) transformers==5.0.0 datasets==4.7.0 botocore
 	$(FLOORS_PYTEST) $(TASKS) $(NEEDS_DATASETS)
 
 # --- Installing ---
