@@ -97,7 +97,7 @@ def test_a_learner_is_killed_and_all_finish(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(TIMEOUT_S + 10)
-def test_learners_begin_as_new_processes_do_and_say_why_they_fail(tmp_path):
+def test_learners_begin_with_one_seed_and_say_why_they_fail(tmp_path):
     (tmp_path / "train.py").write_text(
         "import os, lightning, torch\n"
         "print(torch.rand(1).item(), os.environ['PYTORCH_NVML_BASED_CUDA_CHECK'])\n"
@@ -105,7 +105,7 @@ def test_learners_begin_as_new_processes_do_and_say_why_they_fail(tmp_path):
     )
     done = run(tmp_path, "train.py")
     logs = [path.read_text().split()[:2] for path in tmp_path.glob("run/learners/*/*.log")]
-    assert logs[0][0] != logs[1][0] and logs[0][1] == "1"
+    assert logs[0][0] == logs[1][0] and logs[0][1] == "1"
     assert done.returncode == 1
     reason = "ended with exit code 1: KeyError: 'no such column'"
     assert f"{reason}; end of" in done.stdout and done.stderr.strip().endswith(reason)
