@@ -31,10 +31,9 @@ from dd_lightning.learner.process.stopping import SignalStop
 MOST_ERROR_BYTES = 4000
 KNOWN_S = 2.0  # how long rank 0 waits until the others know its error
 PATIENCE_S = 5.0  # at most, before ranks that wait hear from rank 0
+_OURS = (CannotTakePart, CheckpointRefused, DataRefused)
 _RAISED = {
-    kind.__name__: kind
-    for kind in (CannotTakePart, CheckpointRefused, DataRefused)
-    + (ConnectionError, InterruptedError, TimeoutError)
+    kind.__name__: kind for kind in (*_OURS, ConnectionError, InterruptedError, TimeoutError)
 }
 
 

@@ -178,7 +178,7 @@ class TrainerClock:
         lag = math.inf if self.is_over else self.lag
         if lag <= 0:
             return Plan(0)
-        if self.by_hand.end is not None:
+        if self.by_hand.end is not None and not self.is_over:
             return Plan((self.by_hand.end - self.step) // 2, is_idle=True)
         batches = self._batches if self._steps_in_epoch() else 0  # else the next epoch's
         most = min(self._steps_in_epoch(batches), self._steps_to_limit()) - 1
