@@ -47,5 +47,6 @@ def test_a_learners_gloo_threads_end_before_the_interpreter(script_destroys_its_
         text=True,
         timeout=120,
     )
-    assert (ended.returncode, ended.stdout) == (0, "left: 0\n"), ended.stderr
+    last = ended.stdout.splitlines()[-1:]  # the gloo of torch 2.9 prints lines of its own
+    assert (ended.returncode, last) == (0, ["left: 0"]), ended.stderr
     assert "Traceback" not in ended.stderr
