@@ -354,7 +354,8 @@ class Links:
         planned = (run.max_steps or 0) / run.config.algorithm.sync_every
         text = too_few_merges(planned, self.stretch, shares) if is_limited else ""
         self._few_since_s = min(self._few_since_s, now) if text else math.inf
-        is_lasting = now + self.interval_s >= self._few_since_s + CLEAR_S  # at the next round
+        slowest_s = max((self.of(member).full_s for member in active), default=0.0)
+        is_lasting = now + slowest_s >= self._few_since_s + CLEAR_S  # one long transfer is enough
         if is_lasting and not any(map(self.cpu_limit, active)):  # that cause has its own warning
             run.warn_once("few merges", text)
 
