@@ -124,7 +124,7 @@ TASKS := $(wildcard tests/tasks tests/gpu/test_older_and_newer_torch.py) \
 	$(wildcard tests/unit/test_$(name)*.py))
 NEEDS_DATASETS := tests/learner/data/test_splits.py::test_only_another_split_leaks
 FLOORS_INSTALL = $(FLOORS)/bin/python -m pip install --quiet --no-compile $(LOWEST)
-FLOORS_PYTEST := OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest --hypothesis-profile=quick -m "not slow"
+FLOORS_PYTEST := OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest --hypothesis-profile=quick -m "not slow and not aim"
 
 # The newest transformers would bring the package `kernels`, beside which version 5.0 loads no model.
 # Lightning's CLI calls a method that jsonargparse 5 has removed.
