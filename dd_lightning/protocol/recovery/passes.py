@@ -16,7 +16,7 @@ from dd_lightning.protocol import worth
 from dd_lightning.protocol.actions import DownloadPlan, Merge, MergeResult
 from dd_lightning.protocol.bandwidth.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.layout import first_transfer_s
-from dd_lightning.protocol.members import TRAINING, Member, Standing, median_step
+from dd_lightning.protocol.members import FINISHING, TRAINING, Member, Standing, median_step
 from dd_lightning.protocol.merges.intake import Intake
 from dd_lightning.protocol.messages import (
     Contents,
@@ -210,6 +210,11 @@ class Pass:
                 self.give_up(source)
                 if source.member.apart and source.member.state == TRAINING:  # its link is broken
                     source.member.apart.rests_until_s = now + run.config.timeouts.recovery_s
+                elif source.member.state == FINISHING and source.missing:
+                    # It is asked again at once, so the next pass must allow its link more time.
+                    uplink = run.links.of(source.member).up
+                    least_s = (now - source.heard_s) / cost(WHOLE_BITS)
+                    uplink.full_s = max(uplink.full_s or 0.0, least_s)
         if not self._waiting:
             return True
         best = max((self._model_of(source).worth for source in self.done), default=0)
