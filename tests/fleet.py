@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -326,7 +327,8 @@ class Fleet:
             for action in actions:
                 self.one(action)
         deadline = self.core.next_deadline(self.now)
-        if deadline is not None and deadline not in self.ticks:
+        # An earlier tick asks again. A syncer too has one timer, and no chain of outdated ones.
+        if deadline is not None and deadline < min(self.ticks, default=math.inf):
             self.ticks.add(deadline)
             self.at(deadline, self.tick, TICK)
 

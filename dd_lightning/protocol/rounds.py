@@ -220,9 +220,15 @@ class Rounds:
     def expect_back(self, member: Member, header: ContributionHeader, now: float) -> None:
         """Its connection was cut in that upload. It stays on the round's roster for a while, no
         longer than a silent one, so that only the rest has to travel."""
-        round_, timeouts = self.run.book.open.get(header.fragment), self.run.config.timeouts
-        if round_ is not None and round_.key == header.key and member.learner in round_.unanswered:
-            round_.unanswered[member.learner].back_by_s = now + min(timeouts.rejoin, timeouts.lease)
+        run = self.run
+        round_, timeouts = run.book.open.get(header.fragment), run.config.timeouts
+        if round_ is None or round_.key != header.key or member.learner not in round_.unanswered:
+            return
+        wait_s = min(timeouts.rejoin, timeouts.lease)
+        if any(one.learner not in round_.roster and not one.apart for one in run.training):
+            # A learner that sits this round out cannot close it, and would wait with it.
+            wait_s = min(wait_s, run.links.cycle_s)
+        round_.unanswered[member.learner].back_by_s = now + wait_s
 
     def send_deferred(self, member: Member) -> None:
         """The learner has made its last step: there is no later moment to ask it at."""

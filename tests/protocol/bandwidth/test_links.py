@@ -257,7 +257,7 @@ def test_a_restarted_syncer_does_not_wait_for_a_thin_uplink():
     assert sum("1" in row["contributors"] for row in merges if row["epoch"] == 2) > 20
 
 
-@each_seed(quick=2, slow=5, once_failed=[1798962565, 1798962590, 1799417300])
+@each_seed(quick=2, slow=5, once_failed=[1798962565, 1798962590, 1799417300, 1799417306])
 def test_the_account_is_exact_and_nothing_grows_while_links_change_and_machines_fail(
     seed, monkeypatch
 ):
