@@ -109,7 +109,7 @@ def test_a_live_run_goes_back_and_its_learner_follows(tmp_path, start, loop, par
             assert row["processed"] == row["merged"] + row["lost"]
 
 
-def test_a_simulated_run_goes_back_and_its_printed_command_gives_those_weights(tmp_path, capsys):
+def test_a_simulated_run_goes_back_and_its_printed_command_goes_on_from_there(tmp_path, capsys):
     run = tmp_path / "run"
     simulated = [
         "experiment=smoke",
@@ -120,12 +120,15 @@ def test_a_simulated_run_goes_back_and_its_printed_command_gives_those_weights(t
     assert main(["launch", *simulated, f"hydra.run.dir={run}"]) == 0
     last = weights(run)
     assert main(["rollback", str(run), "--to-step", "40"]) == 0
-    printed = capsys.readouterr().out.partition("these weights: dd-lightning ")[2].splitlines()[0]
-    file = ["--format", "state_dict", "--out", str(tmp_path / "earlier.pt")]
-    assert main([*shlex.split(printed), *file]) == 0
-    exported, earlier = torch.load(tmp_path / "earlier.pt"), weights(run)
+    printed = capsys.readouterr().out.partition("from there: dd-lightning ")[2].splitlines()[0]
+    earlier = weights(run)
     assert not same(earlier, last)
-    assert all(torch.equal(exported[name], value) for name, value in earlier.items())
+    assert main(shlex.split(printed)) == 0
+    assert not same(weights(run), earlier)
+    summary = json.loads((run / "summary.json").read_text())
+    assert summary["status"] == "finished" and summary["rollbacks"][0]["to_step"] == 40
+    for learner in summary["per_learner"].values():  # it has made the undone steps again
+        assert learner["steps"] == pytest.approx(60 + 20, abs=1)
 
 
 def test_a_stopped_run_goes_back_and_forth_and_branches(tmp_path, start, capsys):
