@@ -457,6 +457,8 @@ class Links:
         return {name: [link.up.full_s, link.down.full_s] for name, link in thin.items()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Continue with the times of `state()`."""
+        """Continue with the times of `state()`. Each link is thin until a round judges it anew."""
         for name, (up_s, down_s) in state.items():
-            self._links[name] = Link(Direction(self.full, up_s), Direction(self.full, down_s))
+            up = Direction(self.full, up_s)
+            down = Direction(self.full, down_s)
+            self._links[name] = Link(up, down, Participation(takes_turns=True))

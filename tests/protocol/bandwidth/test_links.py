@@ -257,6 +257,15 @@ def test_a_restarted_syncer_does_not_wait_for_a_thin_uplink():
     assert sum("1" in row["contributors"] for row in merges if row["epoch"] == 2) > 20
 
 
+def test_a_checkpoint_before_the_first_round_of_a_restart_keeps_the_thin_links():
+    fleet = fleet_of(GOOD, (6.0, 0.1), steps=160)
+    fleet.at(40, fleet.core.request_checkpoint)
+    fleet.at(42, lambda _: fleet.kill_syncer(2))
+    fleet.run(46)
+    assert fleet.core.run.recovery.is_under_way
+    assert list(fleet.core.state()["links"]) == ["1"]
+
+
 @each_seed(quick=2, slow=5, once_failed=[1798962565, 1798962590, 1799417300, 1799417306])
 def test_the_account_is_exact_and_nothing_grows_while_links_change_and_machines_fail(
     seed, monkeypatch
