@@ -193,7 +193,7 @@ class Measure(pl.Callback):
         self._ends: list[float] = []
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, *_: Any, **__: Any) -> None:
-        if not self._ends:
+        if not (self._record.losses or getattr(trainer.strategy, "is_idle", False)):
             self._record.first_step = _own_steps(trainer)
             self._score(pl_module)
             if pl_module.device.type == "cuda":
@@ -287,7 +287,10 @@ class Worker:
     def default(self, syncer: str, has_returned: bool = False) -> Record:
         """Fit as a learner of the default algorithm."""
         record = Record()
-        callbacks = [BeginTogether("default", self.learner), Measure(record)]
+        measure = Measure(record)
+        # Only a script's own hooks of the first batch see the global weights, and not ours.
+        as_a_script = pl.callbacks.LambdaCallback(on_train_batch_start=measure.on_train_batch_start)
+        callbacks = [BeginTogether("default", self.learner), as_a_script, measure]
 
         def around_the_kill(trainer: pl.Trainer, *_: Any) -> None:
             if has_returned:
