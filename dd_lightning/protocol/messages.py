@@ -441,10 +441,17 @@ class ResultPart(OfGeneration):
     data: bytes
 
 
-class UnsavedBuffers(OfGeneration):
-    """Name, shape and digest of each buffer that no `state_dict` has, before the first step."""
+SKETCH_SIZE = 5
+Sketch = Annotated[tuple[float, ...], msgspec.Meta(min_length=SKETCH_SIZE, max_length=SKETCH_SIZE)]
 
-    buffers: Annotated[tuple[tuple[str, str, str], ...], msgspec.Meta(max_length=MOST_UNSAVED)]
+
+class UnsavedBuffers(OfGeneration):
+    """Name, shape and sketch of each buffer that no `state_dict` has, before the first step.
+
+    A sketch is the buffer's norm, followed by random projections of it.
+    """
+
+    buffers: Annotated[tuple[tuple[str, str, Sketch], ...], msgspec.Meta(max_length=MOST_UNSAVED)]
 
 
 MOST_KEYS, MOST_FIELDS, MOST_DOUBLINGS = 2048, 4, 18

@@ -7,25 +7,31 @@ from typing import Any
 
 from dd_lightning.errors import some_names
 from dd_lightning.protocol.members import Member
-from dd_lightning.protocol.messages import Remark, UnsavedBuffers
+from dd_lightning.protocol.messages import DataVerdict, Remark, Sketch, UnsavedBuffers
 from dd_lightning.protocol.run_state import SyncerPlugin
 
 MOST_REMARKS = 16  # of one learner
+ROUNDING = 0.03  # of a buffer's norm; bfloat16 moves a projection by about 0.002 of it
+OTHER_BUFFERS = (
+    "learners {0} and {1} have different values in buffers with persistent=False ({2}), so they "
+    "would train different models. Make these persistent, or build them from the same seed; if "
+    "they may differ, name them in algorithm.local_tensors"
+)
 
 
 class Remarks(SyncerPlugin):
-    """Says each remark once, whoever repeats it, and compares the learners' unsaved buffers."""
+    """Says each remark once, whoever repeats it, and refuses other unsaved buffers."""
 
     def __init__(self) -> None:
         self.handlers = {Remark: self._remark, UnsavedBuffers: self._compare}
         self._said: Counter[str] = Counter()
         self._standing: dict[str, set[str]] = {}  # the warnings of each learner's present process
-        self._digests: dict[str, dict[tuple[str, str], str]] = {}  # by learner, name and shape
+        self._sketches: dict[str, dict[tuple[str, str], Sketch]] = {}  # by learner, name and shape
 
     def attach(self, core: Any) -> None:
         super().attach(core)
         self.run.by_learner(self._said)
-        self.run.by_learner(self._digests)
+        self.run.by_learner(self._sketches)
         self.run.by_learner(self._standing)
 
     def joined(self, member: Member, now: float) -> None:
@@ -48,14 +54,21 @@ class Remarks(SyncerPlugin):
             self.run.warn_once(key, f"learner {member.learner}: {text}")
 
     def _compare(self, member: Member, message: UnsavedBuffers, _: Any, now: float) -> None:
-        own = {(name, shape): digest for name, shape, digest in message.buffers}
-        self._digests[member.learner] = own
-        for other, theirs in self._digests.items():
-            if differing := [key[0] for key in own.keys() & theirs if own[key] != theirs[key]]:
-                self.run.warn_once(
-                    "unsaved buffers",
-                    f"learners {other} and {member.learner} have different values in buffers with "
-                    f"persistent=False ({some_names(differing)}), so they train different models. "
-                    "Make these persistent, or build them from the same seed; if they may differ, "
-                    "name them in algorithm.local_tensors",
-                )
+        own = {(name, shape): sketch for name, shape, sketch in message.buffers}
+        key = f"buffers of {member.learner}"
+        self._sketches.pop(member.learner, None)
+        for other, theirs in self._sketches.items():
+            common = sorted(own.keys() & theirs)
+            differing = [buffer[0] for buffer in common if _differ(own[buffer], theirs[buffer])]
+            if differing:
+                text = OTHER_BUFFERS.format(other, member.learner, some_names(differing))
+                self.run.warn_once(key, text)
+                self.run.say(member.session, DataVerdict(member.generation, f"{text}."))
+                return
+        self._sketches[member.learner] = own
+        self.run.withdraw(key)
+
+
+def _differ(own: Sketch, theirs: Sketch) -> bool:
+    tolerance = ROUNDING * max(own[0], theirs[0])
+    return any(abs(mine - other) > tolerance for mine, other in zip(own, theirs, strict=True))

@@ -294,13 +294,19 @@ class RandomFeatures(s.Part):
         self.register_buffer("features", s.random(seed, 3, 2), persistent=False)
         self.register_buffer("positions", torch.arange(4), persistent=False)
         self.register_buffer("cache", torch.ones(seed + 1), persistent=False)
+        dtype = [torch.float32, torch.bfloat16][seed]
+        self.register_buffer("angles", torch.arange(999).cos().to(dtype), persistent=False)
+        mask = torch.full((8, 8), torch.finfo(dtype).min, dtype=dtype).triu(1)
+        self.register_buffer("mask", mask, persistent=False)
 
 
-@pytest.mark.parametrize(
-    ("seeds", "local", "is_warned"),
-    [((0, 1), "", True), ((0, 0), "", False), ((0, 1), "feat", False)],
-)
-def test_unsaved_buffers_that_differ_are_named(tmp_path, seeds, local, is_warned):
+def test_a_learner_with_other_unsaved_buffers_is_refused(tmp_path):
+    with pytest.raises(ValueError, match=r"persistent=False \(0.features\)"):
+        s.run(tmp_path, [s.model_of([RandomFeatures], seed) for seed in (0, 1)])
+
+
+@pytest.mark.parametrize(("seeds", "local"), [((0, 0), ""), ((0, 1), "feat")])
+def test_unsaved_buffers_may_be_local_or_rounded_otherwise(tmp_path, seeds, local):
     models = [s.model_of([RandomFeatures], seed) for seed in seeds]
-    said = s.run(tmp_path, models, local_tensors=local).said
-    assert ("persistent=False (0.features)" in said) == ("persistent" in said) == is_warned
+    run = s.run(tmp_path, models, local_tensors=local)
+    assert [learner.own_steps for learner in run.learners] == [s.STEPS] * 2
