@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import logging
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -178,6 +179,7 @@ class Learner(Pacing):
         self.epoch_hooks = EpochHooks(self._module, self._keep_schedules)
         self._has_stepped = False  # in this process
         self._block = contextlib.ExitStack()
+        self._is_in_block = False
         self._earlier: Finished | None = None  # a training of this process in the same run
         self._step_watch = StepWatch(self._module, self._warn)
         self._hooks: list[RemovableHandle] = []
@@ -217,6 +219,7 @@ class Learner(Pacing):
     # ------------------------------------------------------------------ a loop of one's own
 
     def __enter__(self) -> Self:
+        self._is_in_block = True
         self.join()
         if self.adapter.options.data != "shard":  # else `prepare` comes before the first batch
             self.streams.make_own()
@@ -362,8 +365,8 @@ class Learner(Pacing):
         self.join()
         # A loop's `max_steps` may have been counted in whole epochs, and would never be reached.
         divides = self.max_steps is None
-        if not self.data.prepared:
-            self.horizons.schedulers = list(self.schedulers)
+        if divides:
+            self.horizons.before_dividing()
         options = self.adapter.options
         loader = for_training(
             loader, options, self.slot, divides=divides, beside=self.data.prepared
@@ -695,6 +698,8 @@ class Learner(Pacing):
         self._begin_schedules(optimizers)
         self._observers = adapter.observers(self)
         self.streams.make_own()
+        if self._is_plain and not self._is_in_block:  # the script may never call `end`
+            at_end_of_script(functools.partial(end_with_script, weakref.ref(self)))
         session.clock.begin(session.now())
 
     def _announce(self) -> None:
@@ -1069,3 +1074,22 @@ class Learner(Pacing):
         for name in reversed(self.adapter.options.prefix.split(".")):
             module = nn.ModuleDict({name: module}) if name else module
         return module
+
+
+def end_with_script(reference: Callable[[], Learner | None], error: BaseException | None) -> None:
+    """End a learner that is still in its run when the script exits.
+
+    If the script has already destroyed the process group, an unfinished learner warns and leaves
+    the run without uploading its last steps.
+    """
+    learner = reference()
+    if learner is None or learner.session is None:
+        return
+    if learner.group is not None and not dist.is_initialized() and not learner.has_finished:
+        log.warning(
+            "the process group is destroyed, so the last work cannot be uploaded: call the "
+            "learner's `end()` before that, under Fabric as `fabric.strategy.learner.end()`"
+        )
+        learner.leave()
+    else:
+        learner.end(error)

@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -32,6 +31,7 @@ from dd_lightning.learner.adapter import MOST_SKIPPED, Adapter
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.counting import batch_of
 from dd_lightning.learner.data.dividing import for_training
+from dd_lightning.learner.data.horizons import Horizons
 from dd_lightning.learner.data.passes import Reading
 from dd_lightning.learner.data.preparing import one_at_a_time
 from dd_lightning.learner.data.sharding import DataSlot
@@ -39,7 +39,7 @@ from dd_lightning.learner.data.slots import ask_slot
 from dd_lightning.learner.data.watched import reading_of
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import of_rank_zero
-from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.learner import Learner, end_with_script
 from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.optimizers import parameter_ids
 from dd_lightning.learner.options import Options
@@ -129,6 +129,7 @@ class FabricStrategy:
         self._evaluations = self._start_step = 0
         self._readings: list[Reading] = []  # of the loaders that were set up
         self._is_for_validation = False  # those that are set up now
+        self._horizons = Horizons()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the strategy for spawned ranks by its two base classes.
@@ -140,7 +141,7 @@ class FabricStrategy:
         if self._modules:
             lists = ("_modules", "_optimizers", "_schedulers", "_stepped", "_loaders", "_readings")
             state |= {name: [] for name in lists} | {"options": self.options.for_copies()}
-            state |= dict.fromkeys(("_learner", "_restored", "_batch"))
+            state |= dict.fromkeys(("_learner", "_restored", "_batch", "_horizons"))
         return _bare, type(self).__bases__, state
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
@@ -316,6 +317,8 @@ class FabricStrategy:
                 slot = ask_slot(self.options) if learner is None else learner.slot
             # A loop's `max_steps` may have been counted in whole epochs.
             divides = self._max_steps is None
+            if divides:
+                self._horizons.before_dividing()
             loader = for_training(
                 loader, self.options, slot, divides=divides, copies=True, beside=self._readings
             )
@@ -377,9 +380,10 @@ class FabricStrategy:
             adapter=adapter,
             start_step=self._start_step,
         )
+        learner.horizons = self._horizons
         if self._restored is not None:
             learner.load_state_dict(self._restored)
-        at_end_of_script(functools.partial(_end, learner))
+        at_end_of_script(functools.partial(end_with_script, lambda: learner))
         return learner
 
     # ------------------------------------------------------------------ training
@@ -622,24 +626,6 @@ def _has_optimizer(state: Any) -> bool:
         isinstance(value, Optimizer) or (isinstance(value, dict) and "param_groups" in value)
         for value in state.values()
     )
-
-
-def _end(learner: Learner, error: BaseException | None) -> None:
-    """End the learner when the script exits.
-
-    If the script has already destroyed the process group, an unfinished learner warns and leaves
-    the run without uploading its last steps.
-    """
-    if learner.session is None:
-        return
-    if learner.group is not None and not dist.is_initialized() and not learner.has_finished:
-        log.warning(
-            "the process group is destroyed, so the last work cannot be uploaded: call "
-            "`fabric.strategy.learner.end()` before that, or give the strategy max_steps"
-        )
-        learner.leave()
-    else:
-        learner.end(error)
 
 
 def _by_name(name: str, package: str | None) -> Any:

@@ -152,10 +152,12 @@ class TrainerStop:
 def at_end_of_script(end: Callable[[BaseException | None], None]) -> None:
     """Call `end` when this process ends, with the uncaught exception if there was one."""
     earlier = getattr(sys, "last_exc", None)
+    pid = os.getpid()
 
     def call() -> None:
         uncaught = getattr(sys, "last_exc", None)
-        end(None if uncaught is earlier else uncaught)
+        if os.getpid() == pid:  # a forked worker of a loader inherits the call
+            end(None if uncaught is earlier else uncaught)
 
     # Not `atexit`: this comes earlier, while thread pools and process groups still work, and it
     # runs in children of `multiprocessing` too.

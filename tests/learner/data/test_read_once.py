@@ -7,6 +7,7 @@ all have come once, except for the leases that slower learners hold when a pass 
 from __future__ import annotations
 
 import collections
+import contextlib
 import itertools
 import random
 import threading
@@ -463,12 +464,25 @@ def one_cycle(kind, rates):
 
     def own_loop(net, loaders, options, _, epochs):
         optimizer, scheduler = schedule(net, loaders[0], epochs)
-        with Learner(net, optimizer, scheduler=scheduler, **options) as learner:
+        shown = scheduler if kind == "plain" else None
+        with Learner(net, optimizer, scheduler=shown, **options) as learner:
             for batch in epochs_of([learner.prepare(loaders[0])], epochs):
                 net(**batch)["loss"].backward()
                 optimizer.step()
                 scheduler.step()
                 learner.step(8)
+
+    def with_fabric(net, loaders, options, _, epochs):
+        optimizer, scheduler = schedule(net, loaders[0], epochs)
+        strategy = FabricStrategy(package="lightning.fabric", **options)
+        fabric = Fabric(accelerator="cpu", devices=1, strategy=strategy)
+        net, optimizer = fabric.setup(net, optimizer)
+        with contextlib.ExitStack() as script:
+            script.push(lambda _, error, __: strategy.learner.end(error))
+            for batch in epochs_of([fabric.setup_dataloaders(loaders[0])], epochs):
+                fabric.backward(net(**batch)["loss"])
+                optimizer.step()
+                scheduler.step()
 
     def with_trainer(net, loaders, options, _, epochs):
         optimizer, scheduler = schedule(net, loaders[0], epochs)
@@ -485,10 +499,10 @@ def one_cycle(kind, rates):
         strategy = DecoupledDiLoCoStrategy(**options)
         pl.Trainer(**QUIET | {"max_epochs": epochs}, strategy=strategy).fit(module, loaders[0])
 
-    return own_loop if kind == "plain" else with_trainer
+    return {"fabric": with_fabric, "trainer": with_trainer}.get(kind, own_loop)
 
 
-@pytest.mark.parametrize("kind", ["plain", "trainer"])
+@pytest.mark.parametrize("kind", ["plain", "not shown", "fabric", "trainer"])
 def test_a_schedule_that_counts_whole_epochs_is_refused_or_reaches_its_end(play, tmp_path, kind):
     rates = []
     story = Story(one_cycle(kind, rates), "shuffled", ((1, 40), (1, 40)), steps=None, epochs=1)
