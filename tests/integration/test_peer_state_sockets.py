@@ -41,6 +41,7 @@ class Stage:
         self.strategies, self.dying = {}, set()
         self.seen_20, self.loaded_at = threading.Event(), 0
         self.donors = []  # links that began to donate, in order
+        self.together = threading.Barrier(3)  # a late learner would need a donor too
 
     def train(self, learner):
         def run(address):
@@ -73,6 +74,10 @@ class Stage:
 class Script(pl.Callback):
     def __init__(self, stage, learner):
         self.stage, self.learner = stage, learner
+
+    def on_train_start(self, *_):
+        if not self.stage.seen_20.is_set():
+            self.stage.together.wait(WAIT_S)
 
     def on_train_batch_end(self, trainer, *_):
         stage = self.stage
