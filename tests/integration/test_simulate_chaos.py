@@ -160,7 +160,8 @@ def test_a_learner_that_stays_faulty_ends_with_an_error_and_is_not_restarted(pla
 
 @pytest.mark.slow
 def test_without_the_guard_the_run_says_that_it_is_ruined(play, capsys):
-    fault = ("chaos=poison_huge", "chaos.at_step=25", "chaos.factor=100", "trainer.max_steps=110")
+    """The fault comes once the loss has fallen. One that never fell may rise, as a GAN's does."""
+    fault = ("chaos=poison_huge", "chaos.at_step=44", "chaos.factor=100", "trainer.max_steps=130")
     run = play(*fault, "algorithm.max_norm_ratio=null")
     assert "the training loss" in run.summary["ruined"]
     assert run.summary["ruined"] in last_line(run.folder, "finished")
