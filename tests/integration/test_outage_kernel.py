@@ -36,14 +36,16 @@ SETTINGS = (
     "algorithm.codec=auto",  # the default; a fixed codec drops work that has missed two merges
 )
 PLAIN = """
-import socket, sys, threading, time
+import os, socket, sys, threading, time
+def say(what, value):  # in one write, since two threads speak
+    os.write(1, b"%s %r" % (what.encode(), value) + os.linesep.encode())
 def tell_backoff():
     last = 0
     while True:
         info = end.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 12)
         if info[4] != last:
-            print("timeout", int.from_bytes(info[8:], sys.byteorder) / 1e6, flush=True)
-            print("backoff", last := info[4], flush=True)
+            say("timeout", int.from_bytes(info[8:], sys.byteorder) / 1e6)
+            say("backoff", last := info[4])
         time.sleep(0.01)
 if sys.argv[1] == "listen":
     listener = socket.create_server((sys.argv[2], 7)); print("ready", flush=True)
@@ -54,7 +56,7 @@ else:
     threading.Thread(target=tell_backoff, daemon=True).start()
     while True:
         end.sendall(b"x" * 64); end.recv(64, socket.MSG_WAITALL)
-        print("answer", time.time(), flush=True); time.sleep(0.02)
+        say("answer", time.time()); time.sleep(0.02)
 """
 
 
