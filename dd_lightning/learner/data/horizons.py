@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import gc
 import math
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from dd_lightning.learner.data.learner_data import LearnerData
 from dd_lightning.learner.errors import DataRefused
 
-LENGTHS = ("total_steps", "T_max", "total_iters", "num_training_steps")
+LENGTHS = ("total_steps", "T_max", "total_iters")
 TOLERANCE = 0.05  # of a length, since each divided epoch is rounded up to whole steps
+PROBED = sorted({round(1.05**power) for power in range(380)})  # steps, up to a hundred million
+VANISHED = 1e-9  # of a rate's peak; an exponential decay gets there, and has no end
 TOO_LONG = (
     "the scheduler ({name}) lasts {horizon} steps, which fits whole epochs. But an epoch is "
     "divided among {learners} learners, so the training would end in the schedule's middle. Pass "
@@ -39,15 +42,43 @@ def _living_schedulers() -> list[LRScheduler]:
 
 
 def horizon_of(scheduler: Any) -> int:
-    """Return the steps that a scheduler of torch or transformers was given, or else 0."""
+    """Return the steps that a scheduler lasts, or 0 if it has no known end."""
     if parts := getattr(scheduler, "_schedulers", None):  # these follow each other, or are chained
         last = horizon_of(parts[-1])
         return last and last + int(max(getattr(scheduler, "_milestones", ()), default=0))
     if (inner := getattr(scheduler, "scheduler", None)) is not None:  # accelerate has wrapped it
         return horizon_of(inner)
-    function = next(iter(getattr(scheduler, "lr_lambdas", ())), None)
-    values = getattr(scheduler, "__dict__", {}) | getattr(function, "keywords", {})
+    if isinstance(scheduler, LambdaLR):
+        return _end_of_decay(scheduler.lr_lambdas[0])
+    values = getattr(scheduler, "__dict__", {})
     return next((values[name] for name in LENGTHS if isinstance(values.get(name), int)), 0)
+
+
+def _end_of_decay(function: Callable[[int], Any]) -> int:
+    """Return the first step at which a rate that has been falling stops to fall, or else 0."""
+
+    def rate(step: int) -> float:
+        try:
+            return max(0.0, float(function(step)))
+        except Exception:  # a script need not define its schedule beyond its end
+            return math.inf
+
+    if rate(0) != rate(0):  # the function counts its own calls
+        return 0
+    rates = [rate(PROBED[0]), rate(PROBED[1])]
+    for index in range(2, len(PROBED)):
+        rates.append(rate(PROBED[index]))
+        if VANISHED * max(rates[:-1]) < rates[-3] > rates[-2] <= rates[-1]:
+            return _lowest(rate, range(PROBED[index - 2], PROBED[index] + 1))
+    return 0
+
+
+def _lowest(rate: Callable[[int], float], steps: Sequence[int]) -> int:
+    """Return the first of these steps with the lowest rate, which falls and then does not."""
+    while (stride := len(steps) // 16) > 1:
+        best = min(range(0, len(steps), stride), key=lambda index: rate(steps[index]))
+        steps = steps[max(0, best - stride) : best + stride + 1]
+    return min(steps, key=rate)
 
 
 class Horizons:
@@ -81,8 +112,8 @@ class Horizons:
         if (learners := data.shortening) == 1:
             return
         for scheduler, before in zip(schedulers, self._positions, strict=False):
-            horizon = horizon_of(scheduler)
-            if horizon and _position(scheduler) != before and _fits_whole_epochs(horizon, data):
+            horizon = horizon_of(scheduler) if _position(scheduler) != before else 0
+            if horizon and _fits_whole_epochs(horizon, data):
                 name = type(scheduler).__name__
                 raise DataRefused(TOO_LONG.format(name=name, horizon=horizon, learners=learners))
 
@@ -90,7 +121,8 @@ class Horizons:
 def _fits_whole_epochs(horizon: int, data: LearnerData) -> bool:
     if data.position.is_trainers:  # it knows its epochs
         return math.isclose(horizon, data.shortening * data.report.steps, rel_tol=TOLERANCE)
-    return any(horizon % length == 0 for length in data.whole_lengths)
+    # A schedule may end with its last step, or behind it.
+    return any(horizon % length in (0, length - 1) for length in data.whole_lengths)
 
 
 def _position(scheduler: Any) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import itertools
+import math
 import random
 import threading
 from dataclasses import dataclass
@@ -20,7 +21,7 @@ import pytest
 import torch
 import webdataset as wds
 from lightning.fabric import Fabric
-from torch.optim.lr_scheduler import OneCycleLR
+from torch.optim.lr_scheduler import LambdaLR, OneCycleLR
 from torch.utils.data import DataLoader, IterableDataset, Subset, WeightedRandomSampler
 
 from dd_lightning.errors import SettingError
@@ -454,13 +455,16 @@ def test_what_would_train_wrongly_is_refused_with_an_option_that_works(
     assert story.kind == "shuffled" or not run.repeats
 
 
-def one_cycle(kind, rates):
+def one_cycle(kind, rates, is_by_hand):
     """Return a loop by epochs whose schedule has the steps of its loader, as the script sees it."""
 
     def schedule(net, loader, epochs):
         optimizer = torch.optim.SGD(net.parameters())
         optimizer.register_step_pre_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
-        return optimizer, OneCycleLR(optimizer, 0.01, epochs * len(loader))
+        steps = epochs * len(loader)
+        if is_by_hand:
+            return optimizer, LambdaLR(optimizer, lambda step: 1 + math.cos(math.pi * step / steps))
+        return optimizer, OneCycleLR(optimizer, 0.01, steps)
 
     def own_loop(net, loaders, options, _, epochs):
         optimizer, scheduler = schedule(net, loaders[0], epochs)
@@ -502,11 +506,15 @@ def one_cycle(kind, rates):
     return {"fabric": with_fabric, "trainer": with_trainer}.get(kind, own_loop)
 
 
+@pytest.mark.parametrize("is_by_hand", [False, True])
 @pytest.mark.parametrize("kind", ["plain", "not shown", "fabric", "trainer"])
-def test_a_schedule_that_counts_whole_epochs_is_refused_or_reaches_its_end(play, tmp_path, kind):
+def test_a_schedule_that_counts_whole_epochs_is_refused_or_reaches_its_end(
+    play, tmp_path, kind, is_by_hand
+):
     rates = []
-    story = Story(one_cycle(kind, rates), "shuffled", ((1, 40), (1, 40)), steps=None, epochs=1)
-    with pytest.raises(SettingError, match=r'OneCycleLR.*data="seed"'):
+    loop = one_cycle(kind, rates, is_by_hand)
+    story = Story(loop, "shuffled", ((1, 40), (1, 40)), steps=None, epochs=1)
+    with pytest.raises(SettingError, match=r'LR\) lasts.*data="seed"'):
         play(story)
     (tmp_path / "run").rename(tmp_path / "refused")
     play(Story(**vars(story) | {"data": "seed"}))
