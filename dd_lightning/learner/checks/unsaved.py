@@ -1,10 +1,10 @@
-"""Buffers with `persistent=False`: they do not travel, so the syncer compares sketches."""
+"""Buffers that do not travel must be equal in all learners, so the syncer compares sketches."""
 
 from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import torch
 from torch import Tensor, nn
@@ -13,34 +13,68 @@ from dd_lightning.algorithm.fragments import canonical_name
 from dd_lightning.learner.checks.base import Check, Training
 from dd_lightning.learner.shards import is_sharded
 from dd_lightning.learner.state.sample import sample_of
-from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import MOST_UNSAVED, SKETCH_SIZE, UnsavedBuffers
 
 SKETCHED = 4096  # elements of a buffer
 LARGEST = 1e4  # A mask hides a position by the lowest number of its dtype, whichever that is.
+Described = tuple[str, str, tuple[float, ...]]  # a buffer's name, shape and sketch
 
 
 class Unsaved(Check):
-    """Sends sketches of non-persistent buffers, unless an earlier training may have changed
-    them."""
+    """Sends sketches of the non-persistent buffers, unless an earlier training may have changed
+    them. A buffer that appears in the first step counts too, if the second leaves it as it is."""
 
-    subject = "the non-persistent buffers"
+    subject = "the buffers that are not sent"
 
     def __init__(self, training: Training) -> None:
+        self._training = training
+        self._steps = 0
+        self._at_first: set[str] = set()
+        self._appeared: dict[str, tuple[Tensor, Described]] = {}
+        self._described: list[Described] = []
         if training.is_first:
-            training.say(unsaved_buffers(training.module, training.algorithm))
+            found = list(self._buffers())
+            self._at_first = {name for name, _, _ in found}
+            self._say(_described(name, buffer) for name, buffer, is_saved in found if not is_saved)
+
+    def after_step(self) -> None:
+        """This waits for the device in the first two steps, if a buffer has appeared."""
+        self._steps += 1
+        if self._steps == 1 and self._training.is_first:
+            new = (row for row in self._buffers() if row[0] not in self._at_first)
+            self._appeared = {name: (buffer, _described(name, buffer)) for name, buffer, _ in new}
+        elif self._appeared:
+            now = {name: buffer for name, buffer, _ in self._buffers()}
+            self._say(
+                described
+                for name, (buffer, described) in self._appeared.items()
+                if now.get(name) is buffer and _described(name, buffer) == described
+            )
+            self._appeared = {}
+
+    def _say(self, more: Iterable[Described]) -> None:
+        self._described += itertools.islice(more, MOST_UNSAVED - len(self._described))
+        self._training.say(UnsavedBuffers(generation=0, buffers=tuple(self._described)))
+
+    def _buffers(self) -> Iterator[tuple[str, Tensor, bool]]:
+        """Yield each dense buffer that no setting keeps local, and whether it is persistent."""
+        algorithm = self._training.algorithm
+        pattern = algorithm.local_tensors
+        for prefix, owner in self._training.module.named_modules():
+            for key, buffer in owner.named_buffers(recurse=False):
+                name = canonical_name(f"{prefix}.{key}" if prefix else key)
+                is_local = not algorithm.buffers or (pattern and re.search(pattern, name))
+                if not is_local and _has_dense_values(buffer):
+                    yield name, buffer, key not in owner._non_persistent_buffers_set
 
 
-def unsaved_buffers(module: nn.Module, algorithm: AlgorithmConfig) -> UnsavedBuffers:
-    """Describe up to `MOST_UNSAVED` non-persistent buffers that no setting keeps local. This waits
-    for the device."""
-    pattern = algorithm.local_tensors
-    compared = (
-        (name, str(tuple(buffer.shape)), _sketch(buffer))
-        for name, buffer in _unsaved(module)
-        if algorithm.buffers and not (pattern and re.search(pattern, name))
-    )
-    return UnsavedBuffers(generation=0, buffers=tuple(itertools.islice(compared, MOST_UNSAVED)))
+def _has_dense_values(buffer: Tensor) -> bool:
+    has_values = not (buffer.is_meta or nn.parameter.is_lazy(buffer) or is_sharded(buffer))
+    return has_values and buffer.layout == torch.strided and not buffer.is_quantized
+
+
+def _described(name: str, buffer: Tensor) -> Described:
+    return name, str(tuple(buffer.shape)), _sketch(buffer)
 
 
 def _sketch(buffer: Tensor) -> tuple[float, ...]:
@@ -53,12 +87,3 @@ def _sketch(buffer: Tensor) -> tuple[float, ...]:
     generator = torch.Generator().manual_seed(0)
     directions = torch.randn(shape, generator=generator, dtype=torch.float64, device="cpu")
     return float(values.norm()), *(directions @ values).tolist()
-
-
-def _unsaved(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    for prefix, owner in module.named_modules():
-        for key, buffer in owner.named_buffers(recurse=False):
-            has_values = not (buffer.is_meta or nn.parameter.is_lazy(buffer) or is_sharded(buffer))
-            is_dense = buffer.layout == torch.strided and not buffer.is_quantized
-            if key in owner._non_persistent_buffers_set and has_values and is_dense:
-                yield canonical_name(f"{prefix}.{key}" if prefix else key), buffer

@@ -13,9 +13,9 @@ from dd_lightning.protocol.run_state import SyncerPlugin
 MOST_REMARKS = 16  # of one learner
 ROUNDING = 0.03  # of a buffer's norm; bfloat16 moves a projection by about 0.002 of it
 OTHER_BUFFERS = (
-    "learners {0} and {1} have different values in buffers with persistent=False ({2}), so they "
-    "would train different models. Make these persistent, or build them from the same seed; if "
-    "they may differ, name them in algorithm.local_tensors"
+    "learners {0} and {1} have different values in buffers that are not sent ({2}), so they would "
+    "train different models. Fill these in `__init__`, either from one seed or without "
+    "persistent=False; if they may differ, name them in algorithm.local_tensors"
 )
 
 

@@ -99,7 +99,7 @@ def test_any_loader_is_trained_on(train, caplog, make, failures):
         (last_weights.Trail, "after_merges"),
         (last_weights.Trail, "_is_replaced"),
         (last_weights.Uploaded, "_sample"),
-        (unsaved, "unsaved_buffers"),
+        (unsaved.Unsaved, "_buffers"),
     ],
 )
 def test_a_check_that_fails_is_named_once_and_costs_no_work(

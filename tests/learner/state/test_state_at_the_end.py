@@ -300,9 +300,22 @@ class RandomFeatures(s.Part):
         self.register_buffer("mask", mask, persistent=False)
 
 
-def test_a_learner_with_other_unsaved_buffers_is_refused(tmp_path):
-    with pytest.raises(ValueError, match=r"persistent=False \(0.features\)"):
-        s.run(tmp_path, [s.model_of([RandomFeatures], seed) for seed in (0, 1)])
+class LateFeatures(s.Part):
+    def build(self, seed):
+        self.seed = seed
+        self.register_buffer("features", None)
+
+    def forward(self, inputs):
+        if self.features is None:
+            self.features = s.random(self.seed, 3, 2)
+        self.register_buffer("last_batch", inputs.detach().clone(), persistent=False)
+        return super().forward(inputs)
+
+
+@pytest.mark.parametrize("part", [RandomFeatures, LateFeatures])
+def test_a_learner_with_other_unsent_buffers_is_refused(tmp_path, part):
+    with pytest.raises(ValueError, match=r"not sent \(0.features\)"):
+        s.run(tmp_path, [s.model_of([part], seed) for seed in (0, 1)])
 
 
 @pytest.mark.parametrize(("seeds", "local"), [((0, 0), ""), ((0, 1), "feat")])
