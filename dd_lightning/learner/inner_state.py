@@ -497,8 +497,8 @@ class InnerExchange:
             return
         warnings.warn(
             f"this learner begins with an empty inner optimizer: {reason}. To keep its own over "
-            "a restart, use ModelCheckpoint(dirpath=FOLDER, save_last=True) with a folder of this "
-            'learner, and fit(..., ckpt_path="last").',
+            "a restart, let the script save a checkpoint and load it again. Under Lightning's "
+            'Trainer, use ModelCheckpoint(save_last=True) and fit(..., ckpt_path="last").',
             stacklevel=3,
         )
 

@@ -239,7 +239,7 @@ class Admission:
         run, learner = self.run, message.learner
         if run.layout is None:
             run.decide(message)
-            if chosen := run.config.chosen(run.steps_planned):
+            if chosen := run.config.chosen(run.config.max_steps or run.steps_planned):
                 run.note(chosen)
             assert self._layout is not None  # there was no objection
             run.set_layout(self._layout)

@@ -429,7 +429,7 @@ class FabricStrategy:
             warnings.warn(
                 f"the others are at step {learner.first_step}, but this learner's loop and "
                 "schedule run from their beginning: begin at `fabric.strategy.learner.steps`, or "
-                "give the strategy or the syncer max_steps.",
+                "give the strategy max_steps.",
                 stacklevel=2,
             )
 
