@@ -167,7 +167,7 @@ class Pass:
             getattr(header, "contents", None) or stated.bases[header.fragment] for header in headers
         ]
         own = [header.tokens for header in headers]
-        source.frozen = Standing(None, versions, bases, own)
+        source.frozen = Standing(None, versions, bases, own, headers[0].odometer)
         source.is_done = True
         member.apart = Standing(member.account, versions, bases, own, headers[0].odometer)
 
@@ -297,7 +297,7 @@ class Pass:
         """Replace all fragments. `Results` books each merge."""
         run = self.run
         models = [(source.member, source.frozen) for source in self.done if source.frozen]
-        step = max(worth.step_of(run, *model) for model in models)
+        step = max(self._step_of(*model) for model in models)
         step = min(step, run.max_steps or step) if run.config.algorithm.shares_clock else step
         is_short = all(worth.is_short(run, *model) for model in models)
         merges = []
@@ -321,6 +321,14 @@ class Pass:
             plan = replace(plan, floor=merge.version[1])
             merges.append(replace(merge, downloads=plan, keeps_momentum=is_short))
         self._hand_out(merges)
+
+    def _step_of(self, member: Member, frozen: Standing) -> int:
+        """Return the step of a snapshot. That is an estimate, which must not leave a run that
+        has made its last step just short of its end."""
+        step = worth.step_of(self.run, member, frozen)
+        is_final = member.state == FINISHING and frozen.odometer == member.account.odometer
+        is_near = 0 < member.pace.position - step <= worth.round_steps(self.run) / 2
+        return member.pace.position if is_final and is_near else step
 
     @staticmethod
     def _sorted(models: Sequence[tuple[Member, Standing]]) -> list[tuple[Member, Standing]]:
