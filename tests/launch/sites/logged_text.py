@@ -14,6 +14,8 @@ class LoggedText(GPTModule):
         return super().training_step(batch, batch_index)
 
     def on_train_batch_end(self, outputs, batch, batch_index):
+        if self.trainer.strategy.is_idle:
+            return
         row = {
             "step": self.trainer.strategy.schedule_step,
             "max_steps": self.trainer.max_steps,
