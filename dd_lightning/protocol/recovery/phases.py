@@ -183,8 +183,11 @@ class Recovery:
             if self.current and self.current.is_committed:
                 if (source := self.current.source_of(member)) and not source.is_given_up:
                     source.is_done = True
-            elif message.kept_tokens and not worth.follows(run, member, worth.measure(run, member)):
-                self._set_apart(member)
+            elif message.kept_tokens:
+                standing = worth.measure(run, member)
+                is_enough = self._passes >= MOST_PASSES and worth.is_near(run, member, standing)
+                if not (is_enough or worth.follows(run, member, standing)):
+                    self._set_apart(member, standing)
         else:  # a newer order has overtaken this one
             member.apart = worth.measure(run, member)
             member.apart.order = before.order
