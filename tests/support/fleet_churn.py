@@ -441,6 +441,7 @@ class Churn:
         syncer.config, syncer.done = structs.replace(syncer.config, max_steps=self.steps), None
         syncer.restart_syncer()
         self.heap[:] = []
+        syncer.ticks.clear()
         for machine in self.machines.values():
             machine.life.alive = False
         for site, machine in self.sites.items():

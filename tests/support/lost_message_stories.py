@@ -69,7 +69,8 @@ def a_cut_is_completed(fault, _):
 
 @story("Freeze", "SnapshotPart", "Staged", "Installed")
 def a_pass_is_completed(fault, _):
-    fleet = Fleet([Spec(steps=200)] * 2, algorithm=SMALL, timeouts={"round": 8.0})
+    timeouts = {"round": 8.0, "lease": 8.0, "reanchor": 8.0}
+    fleet = Fleet([Spec(steps=200)] * 2, algorithm=SMALL, timeouts=timeouts)
     fleet.at(10, lambda _: fleet.kill_syncer(20.0))
     merges = [row for row in played(fleet, fault).events("merge") if row["epoch"] == 2]
     assert merges[0]["reanchor"] and not merges[-1]["reanchor"]

@@ -110,7 +110,8 @@ def test_it_goes_on_from_restarted_learners_and_takes_one_that_nobody_planned(tm
         run.until_all_are_merged(epoch=1)
         joins = {one["learner"]: one for one in run.events("join")}
         assert all(joins[one]["state_from"] == "checkpoint" for one in "01")
-        assert all(joins[one]["state_step"] >= 10 for one in "01") and "2 was added" in run.log
+        assert all(joins[one]["state_step"] >= 10 for one in "01")
+        assert {joins[one]["data_slot"] for one in "012"} == {0, 1}  # whoever came last shares one
         run.stop()
 
 
