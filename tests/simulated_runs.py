@@ -11,6 +11,7 @@ from omegaconf import OmegaConf
 from dd_lightning.experiment.running.course import Outcome
 from dd_lightning.experiment.settings.tree import Settings, check_settings
 from dd_lightning.experiment.training.task import check_task
+from dd_lightning.lab.simulate.data_parallel import DataParallelRun
 from dd_lightning.lab.simulate.run import SimulatedRun
 
 QUICK = (  # of any task
@@ -62,10 +63,11 @@ def settings_of(data: Path, *overrides: str, base: Sequence[str] = TINY) -> Sett
     return check_settings(OmegaConf.to_container(config, resolve=True))
 
 
-def prepare(settings: Settings, folder: Path, view: Silent) -> SimulatedRun:
+def prepare(settings: Settings, folder: Path, view: Silent) -> SimulatedRun | DataParallelRun:
     """A run that is about to begin."""
     data = check_task(settings.values, settings.syncer.num_data_slots)
-    return SimulatedRun(settings, folder, data, view, draw=False)
+    kind = DataParallelRun if settings.experiment.baseline else SimulatedRun
+    return kind(settings, folder, data, view, draw=False)
 
 
 def simulate(data: Path, folder: Path, *overrides: str, base: Sequence[str] = TINY) -> Outcome:
