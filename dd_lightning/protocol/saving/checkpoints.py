@@ -98,8 +98,10 @@ class Checkpoints:
         self.every_s = self._interval_s()  # as it was last planned
         self._due_s = 0.0
         # Where checkpoints are rare, a resumed run's first should hold all that learners hand in.
+        # After exactly one merge of each fragment, the same one would always be the oldest in it,
+        # and a run that goes back to such checkpoints again and again would hardly train that one.
         is_rare = is_restored and self.every_s > LEAST_CHECKPOINT_S
-        self._due_merges = run.merges + (len(run.versions) if is_rare else 0)
+        self._due_merges = run.merges + (len(run.versions) * 4 // 3 if is_rare else 0)
         self._told_s = 0.0  # the interval that the operator was told
         self._is_disk_full = False
         self._saved_tokens = run.tokens_merged
