@@ -165,7 +165,7 @@ def from_learner(data: bytes) -> list[tuple[Message, bytes | None]]:
         (FilesPart(offset=0, total=2, data=b"PK", **generation), None),
         (DataSummary(steps=9, batches=3, trained=(1, 2), held_out=(3,), **generation), None),
         (FragmentWanted(fragment=1, **generation), None),
-        (UnsavedBuffers(buffers=(("b", "(2,)", "7"),), **generation), None),
+        (UnsavedBuffers(buffers=(("b", "(2,)", (7.0, 1.0, 2.0, 3.0, 4.0)),), **generation), None),
         (CutRecorded(cut="c1", step=1, odometer=2, **generation), None),
         (CutTaken(cut="c1", file="c1.ckpt", **generation), None),
         (Inner(optimizer="AdamW", **generation), None),

@@ -446,7 +446,7 @@ Sketch = Annotated[tuple[float, ...], msgspec.Meta(min_length=SKETCH_SIZE, max_l
 
 
 class UnsavedBuffers(OfGeneration):
-    """Name, shape and sketch of each buffer that has `persistent=False` or has appeared.
+    """Name, shape and sketch of each buffer that no `state_dict` has.
 
     A sketch is the buffer's norm, followed by random projections of it.
     """

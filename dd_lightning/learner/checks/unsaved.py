@@ -1,4 +1,4 @@
-"""Buffers that do not travel must be equal in all learners, so the syncer compares sketches."""
+"""Buffers with `persistent=False`: they do not travel, so the syncer compares sketches."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Unsaved(Check):
     """Sends sketches of the non-persistent buffers, unless an earlier training may have changed
     them. A buffer that appears in the first step counts too, if the second leaves it as it is."""
 
-    subject = "the buffers that are not sent"
+    subject = "the non-persistent buffers"
 
     def __init__(self, training: Training) -> None:
         self._training = training
@@ -33,18 +33,18 @@ class Unsaved(Check):
         self._appeared: dict[str, tuple[Tensor, Described]] = {}
         self._described: list[Described] = []
         if training.is_first:
-            found = list(self._buffers())
-            self._at_first = {name for name, _, _ in found}
-            self._say(_described(name, buffer) for name, buffer, is_saved in found if not is_saved)
+            found = dict(self._buffers())
+            self._at_first = set(found)
+            self._say(itertools.starmap(_described, found.items()))
 
     def after_step(self) -> None:
         """This waits for the device in the first two steps, if a buffer has appeared."""
         self._steps += 1
         if self._steps == 1 and self._training.is_first:
             new = (row for row in self._buffers() if row[0] not in self._at_first)
-            self._appeared = {name: (buffer, _described(name, buffer)) for name, buffer, _ in new}
+            self._appeared = {name: (buffer, _described(name, buffer)) for name, buffer in new}
         elif self._appeared:
-            now = {name: buffer for name, buffer, _ in self._buffers()}
+            now = dict(self._buffers())
             self._say(
                 described
                 for name, (buffer, described) in self._appeared.items()
@@ -56,16 +56,17 @@ class Unsaved(Check):
         self._described += itertools.islice(more, MOST_UNSAVED - len(self._described))
         self._training.say(UnsavedBuffers(generation=0, buffers=tuple(self._described)))
 
-    def _buffers(self) -> Iterator[tuple[str, Tensor, bool]]:
-        """Yield each dense buffer that no setting keeps local, and whether it is persistent."""
+    def _buffers(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield each dense, non-persistent buffer that no setting keeps local."""
         algorithm = self._training.algorithm
         pattern = algorithm.local_tensors
         for prefix, owner in self._training.module.named_modules():
             for key, buffer in owner.named_buffers(recurse=False):
                 name = canonical_name(f"{prefix}.{key}" if prefix else key)
                 is_local = not algorithm.buffers or (pattern and re.search(pattern, name))
-                if not is_local and _has_dense_values(buffer):
-                    yield name, buffer, key not in owner._non_persistent_buffers_set
+                is_unsaved = key in owner._non_persistent_buffers_set
+                if is_unsaved and not is_local and _has_dense_values(buffer):
+                    yield name, buffer
 
 
 def _has_dense_values(buffer: Tensor) -> bool:

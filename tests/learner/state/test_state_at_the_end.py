@@ -303,7 +303,7 @@ class RandomFeatures(s.Part):
 class LateFeatures(s.Part):
     def build(self, seed):
         self.seed = seed
-        self.register_buffer("features", None)
+        self.register_buffer("features", None, persistent=False)
 
     def forward(self, inputs):
         if self.features is None:
