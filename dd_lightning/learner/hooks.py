@@ -51,7 +51,7 @@ from dd_lightning.learner.loops import (
     trainer_place,
     trainer_result,
 )
-from dd_lightning.learner.loops.trainer_clock import steps_of_epochs
+from dd_lightning.learner.loops.trainer_clock import accumulation_ramp, steps_of_epochs
 from dd_lightning.learner.loops.trainer_idle import has_hook, is_ours
 from dd_lightning.learner.loops.trainer_loops import FirstCallback, Origin, TrainerLoops
 from dd_lightning.learner.loops.trainer_return import Beginning
@@ -477,6 +477,9 @@ class LearnerHooks(Strategy):
             return
         trainer, learner = self._trainer, self._joined
         self._finished = None
+        if self._restored and (ramp := accumulation_ramp(trainer)):
+            # Lightning forgets it in an epoch that it resumes, which then has more steps.
+            trainer.accumulate_grad_batches = ramp(trainer.current_epoch)
         self._loops.begin()
         has_epochs = math.isfinite(trainer.num_training_batches)
         learner.adapter.passes_epochs = has_epochs and self.options.start_epoch != "run"

@@ -75,14 +75,6 @@ class Interrupt(Exception):
     """Stands for Ctrl-C, which Lightning handles in the main thread only."""
 
 
-class ResumedRamp(GradientAccumulationScheduler):
-    """Lightning itself forgets the ramp in an epoch that it resumes, and so makes more steps."""
-
-    def on_train_start(self, trainer, module):
-        super().on_train_start(trainer, module)
-        self.on_train_epoch_start(trainer)
-
-
 class Step(NamedTuple):
     position: int
     rates: list[float]  # of all groups
@@ -247,8 +239,7 @@ class Training(pl.LightningModule):
             options["min_steps"] = options["max_steps"]
         if self.has("accumulation_ramp"):
             ramp = {0: self.script.accumulated, SECOND_PHASE: 3}
-            kind = ResumedRamp if self.has("max_epochs") else GradientAccumulationScheduler
-            options["callbacks"] = [kind(ramp)]
+            options["callbacks"] = [GradientAccumulationScheduler(ramp)]
         elif self.automatic_optimization:
             options["accumulate_grad_batches"] = self.script.accumulated
         if self.machine is not None:

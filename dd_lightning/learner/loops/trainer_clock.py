@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dd_lightning.learner.clock.landing import NEAR, Period, landing, with_tens
@@ -23,14 +24,19 @@ BY_HAND = "by_hand"  # likewise: whether its last step has set the learning rate
 OBSERVED = 10  # steps of manual optimization, from which its habits are known
 
 
+def accumulation_ramp(trainer: Any) -> Callable[[int], int] | None:
+    """Return the function by which a callback gives each epoch its batches a step, if one does."""
+    ramps = (
+        getattr(callback, "get_accumulate_grad_batches", None) for callback in trainer.callbacks
+    )
+    return next(filter(None, ramps), None)
+
+
 def steps_of_epochs(trainer: Any, epochs: range, batches_per_step: int = 0) -> int:
     """Return the steps in these epochs, if they have as many batches as the present one."""
     if not epochs:
         return 0
-    ramps = (
-        getattr(callback, "get_accumulate_grad_batches", None) for callback in trainer.callbacks
-    )
-    ramp = next(filter(None, ramps), None)
+    ramp = accumulation_ramp(trainer)
     batches = trainer.num_training_batches
     if ramp is None:
         return len(epochs) * math.ceil(
