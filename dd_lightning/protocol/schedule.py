@@ -150,7 +150,8 @@ class Schedule:
         for plugin in run.plugins:
             if (answer := plugin.may_start()) is not None:
                 return answer
-        training = run.training + [one for one in run.in_state(FINISHING) if one.apart]
+        recovers = run.recovery.is_under_way  # which ends only after the start
+        training = run.training + [one for one in run.in_state(FINISHING) if one.apart or recovers]
         if training and self.first_training_s is None:
             self.first_training_s = now
         if run.history.restored_training is not None:

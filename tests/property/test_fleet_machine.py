@@ -56,6 +56,19 @@ def test_learners_do_not_train_for_ever_for_a_budget_while_the_quorum_is_lost() 
     assert machine.fleet.done.status == "interrupted" and "quorum=2" in machine.fleet.done.reason
 
 
+def test_a_restart_ends_if_its_only_learner_finishes_before_the_first_round() -> None:
+    machine, algorithm = FleetMachine(), {"sync_every": 4, "fragments": 2, "overlap": 0}
+    usual = {"jobs_s": (0.4, 2.0), "seed": 0, "codec": "none", "budget": None, "quorum": 2}
+    specs = [Spec(steps=60, latency=0.5, transfer=1.5) for _ in range(2)]
+    machine.begin(specs=specs, settings=algorithm, **usual)
+    machine.time_passes(seconds=5.0)
+    machine.leaves(who=0)
+    machine.cut_off(seconds=1.0, silent=False, who=0)
+    machine.the_syncer_is_killed(back_after=1.0, older=0)
+    machine.teardown()
+    assert machine.fleet.core.run.tokens_merged == 600
+
+
 def rolled_back(latency: float, step_s: float) -> FleetMachine:
     machine, algorithm = FleetMachine(), {"sync_every": 8, "fragments": 2}
     usual = {"jobs_s": (0.0, 0.0), "seed": 0, "codec": "int4", "budget": None, "quorum": 1}
