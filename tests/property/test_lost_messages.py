@@ -33,8 +33,8 @@ TIMEOUTS = {"heartbeat": 2.0, "lease": 6.0, "round": 8.0, "reanchor": 8.0, "pull
 class Eventful(ClockFleet):
     """What is played is the same for every kind; `spoiled` contributions are refused."""
 
-    def __init__(self, steps: int = 30, **timeouts: float) -> None:
-        learner = Spec(steps=steps, tokens=10, latency=0.4)
+    def __init__(self, steps: int = 30, jitter: float = 0.0, **timeouts: float) -> None:
+        learner = Spec(steps=steps, tokens=10, latency=0.4, jitter=jitter)
         specs = [replace(learner, start=0.1 * i) for i in range(5)]
         specs.append(replace(learner, steps=300, repeat=0.2))  # pulls come twice
         # 5: no k divides the fragments, so that it is not always the same one that is lost
@@ -84,8 +84,9 @@ class Eventful(ClockFleet):
     ],
 )
 def test_every_kth_message_of_a_kind_is_lost(kind, every) -> None:
-    # a fragment that is not acknowledged is taken for slow, and sent again ever more rarely
-    fleet = Eventful(steps=120, flush=600.0) if kind == "Fragment" else Eventful()
+    # A fragment that is not acknowledged is taken for slow, and sent again ever more rarely.
+    # Without jitter, each repetition for one learner can be the k-th message again.
+    fleet = Eventful(steps=120, jitter=0.1, flush=600.0) if kind == "Fragment" else Eventful()
     many = 10**9
     fault = MessageFault(kind, "lose", left=many, every=every, seen=every - 1)  # the first, too
     fleet.message_faults.append(fault)
