@@ -38,7 +38,7 @@ from dd_lightning.learner.checks.watch import TrainingWatch
 from dd_lightning.learner.clock.pacing import Pacing
 from dd_lightning.learner.counting import StepCounter, TokenCounter
 from dd_lightning.learner.data.dividing import for_training
-from dd_lightning.learner.data.horizons import Horizons
+from dd_lightning.learner.data.horizons import Horizons, WholeEpochs
 from dd_lightning.learner.data.learner_data import Earlier, LearnerData
 from dd_lightning.learner.data.position import DataPosition
 from dd_lightning.learner.data.randomness import RandomStreams
@@ -175,6 +175,7 @@ class Learner(Pacing):
         self.data = LearnerData(self.adapter)
         self._watch = TrainingWatch()
         self.horizons = Horizons()
+        self._whole_epochs = WholeEpochs()
         self._module = self._named(self._bare)
         self.epoch_hooks = EpochHooks(self._module, self._keep_schedules)
         self._has_stepped = False  # in this process
@@ -364,12 +365,10 @@ class Learner(Pacing):
         """
         self.join()
         # A loop's `max_steps` may have been counted in whole epochs, and would never be reached.
-        divides = self.max_steps is None
-        if divides:
-            self.horizons.before_dividing()
+        is_whole = self.max_steps or self._whole_epochs.are_needed(loader, self.optimizers)
         options = self.adapter.options
         loader = for_training(
-            loader, options, self.slot, divides=divides, beside=self.data.prepared
+            loader, options, self.slot, divides=not is_whole, beside=self.data.prepared
         )
         self.take(loader)
         return loader

@@ -103,7 +103,6 @@ class DealtLoader(Dealt):
         self.order = Order(source, seed, ranks, length_of(loader.dataset))
         super().__init__(self.order.batch_size, self.order.rank, self.order.ranks)
         self.learners = 1 if self.order.is_part else learners
-        self.whole_length = max(1, length_of(loader))
         self._beside = [] if beside is None else beside
         self._beside.append(self)
         self._has_validated = False

@@ -1,6 +1,8 @@
-"""Refuses a scheduler whose length was counted in whole epochs, where the run divides them.
+"""Protects a scheduler whose length was counted in whole epochs, where the run would divide them.
 
-Such a schedule would end in its middle, as a one-cycle schedule does at its highest rate.
+Such a schedule would end in its middle, as a one-cycle schedule does at its highest rate. A loop
+of the script's own keeps its whole epochs then. A Trainer has counted its steps by the time that
+its schedulers are made, so it is refused.
 """
 
 from __future__ import annotations
@@ -13,7 +15,10 @@ from typing import Any
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from dd_lightning.learner.data.learner_data import LearnerData
+from dd_lightning.learner.data.watched import has_indices
 from dd_lightning.learner.errors import DataRefused
+from dd_lightning.learner.loaders import length_of
+from dd_lightning.learner.optimizers import parameter_ids
 
 LENGTHS = ("total_steps", "T_max", "total_iters")
 TOLERANCE = 0.05  # of a length, since each divided epoch is rounded up to whole steps
@@ -23,7 +28,6 @@ TOO_LONG = (
     "the scheduler ({name}) lasts {horizon} steps, which fits whole epochs. But an epoch is "
     "divided among {learners} learners, so the training would end in the schedule's middle. Pass "
     'data="seed" to keep whole epochs, or divide its length by {learners} and pass data="shard". '
-    "A loop that counts its steps needs only `max_steps`. "
     "Under Lightning, `trainer.estimated_stepping_batches` is the right length."
 )
 
@@ -81,24 +85,41 @@ def _lowest(rate: Callable[[int], float], steps: Sequence[int]) -> int:
     return min(steps, key=rate)
 
 
-class Horizons:
-    """Looks at the schedulers that move between a process's first two steps.
+class WholeEpochs:
+    """Decides whether a script's own loop keeps its whole epochs. That also suits a loop that
+    counts its steps, and whose schedule fits them by chance."""
 
-    Attributes:
-        schedulers: a Trainer's, or those that a script had made before its loader was divided.
-    """
+    def __init__(self) -> None:
+        self._horizons: list[int] | None = None
+        self._are_needed = False
+
+    def are_needed(self, loader: Any, optimizers: Sequence[Any]) -> bool:
+        """Return whether a scheduler from before the first loader lasts some of their epochs.
+
+        Without any `optimizers`, the schedulers of all count.
+        """
+        if self._horizons is None:
+            trained = set[int]().union(*map(parameter_ids, optimizers))
+            self._horizons = [
+                horizon_of(scheduler)
+                for scheduler in _living_schedulers()
+                if hasattr(scheduler, "last_epoch")  # another thread may be making it
+                if not trained or trained & parameter_ids(scheduler.optimizer)
+            ]
+        if has_indices(loader) and (length := length_of(loader)) > 2:
+            # A schedule may end with its last step, or behind it.
+            ends = (horizon % length for horizon in self._horizons if horizon)
+            self._are_needed |= any(end in (0, length - 1) for end in ends)
+        return self._are_needed
+
+
+class Horizons:
+    """Looks at a Trainer's schedulers that move between a process's first two steps."""
 
     def __init__(self) -> None:
         self.schedulers: list[Any] = []
         self._steps = 0
         self._positions: list[Any] = []  # after the first step
-        self._has_looked = False
-
-    def before_dividing(self) -> None:
-        """Find the schedulers of a script's own loop, when its first loader is about to shorten."""
-        if not self._has_looked:
-            self._has_looked = True
-            self.schedulers = _living_schedulers()
 
     def after_step(self, data: LearnerData) -> None:
         """Raise DataRefused after the second step, if a schedule would be cut short."""
@@ -113,16 +134,9 @@ class Horizons:
             return
         for scheduler, before in zip(schedulers, self._positions, strict=False):
             horizon = horizon_of(scheduler) if _position(scheduler) != before else 0
-            if horizon and _fits_whole_epochs(horizon, data):
+            if horizon and math.isclose(horizon, learners * data.report.steps, rel_tol=TOLERANCE):
                 name = type(scheduler).__name__
                 raise DataRefused(TOO_LONG.format(name=name, horizon=horizon, learners=learners))
-
-
-def _fits_whole_epochs(horizon: int, data: LearnerData) -> bool:
-    if data.position.is_trainers:  # it knows its epochs
-        return math.isclose(horizon, data.shortening * data.report.steps, rel_tol=TOLERANCE)
-    # A schedule may end with its last step, or behind it.
-    return any(horizon % length in (0, length - 1) for length in data.whole_lengths)
 
 
 def _position(scheduler: Any) -> Any:

@@ -247,11 +247,6 @@ class LearnerData:
         is_asked = self._adapter.options.data != "auto"
         return 1 if is_asked else max((own.learners for own in self._divided), default=1)
 
-    @property
-    def whole_lengths(self) -> list[int]:
-        """The batches that the script's loaders had in an epoch, before that was divided."""
-        return [own.whole_length for own in self._divided if isinstance(own, DealtLoader)]
-
     # ------------------------------------------------------------------ training
 
     def check(self, session: Session, group: Group | None, batch: Any = None) -> None:

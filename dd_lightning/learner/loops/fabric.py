@@ -31,7 +31,7 @@ from dd_lightning.learner.adapter import MOST_SKIPPED, Adapter
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.counting import batch_of
 from dd_lightning.learner.data.dividing import for_training
-from dd_lightning.learner.data.horizons import Horizons
+from dd_lightning.learner.data.horizons import WholeEpochs
 from dd_lightning.learner.data.passes import Reading
 from dd_lightning.learner.data.preparing import one_at_a_time
 from dd_lightning.learner.data.sharding import DataSlot
@@ -129,7 +129,7 @@ class FabricStrategy:
         self._evaluations = self._start_step = 0
         self._readings: list[Reading] = []  # of the loaders that were set up
         self._is_for_validation = False  # those that are set up now
-        self._horizons = Horizons()
+        self._whole_epochs = WholeEpochs()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the strategy for spawned ranks by its two base classes.
@@ -141,7 +141,7 @@ class FabricStrategy:
         if self._modules:
             lists = ("_modules", "_optimizers", "_schedulers", "_stepped", "_loaders", "_readings")
             state |= {name: [] for name in lists} | {"options": self.options.for_copies()}
-            state |= dict.fromkeys(("_learner", "_restored", "_batch", "_horizons"))
+            state |= dict.fromkeys(("_learner", "_restored", "_batch"))
         return _bare, type(self).__bases__, state
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
@@ -316,9 +316,9 @@ class FabricStrategy:
             if self.options.deals or hasattr(loader, "dealt"):
                 slot = ask_slot(self.options) if learner is None else learner.slot
             # A loop's `max_steps` may have been counted in whole epochs.
-            divides = self._max_steps is None
-            if divides:
-                self._horizons.before_dividing()
+            divides = not (
+                self._max_steps or self._whole_epochs.are_needed(loader, self._optimizers)
+            )
             loader = for_training(
                 loader, self.options, slot, divides=divides, copies=True, beside=self._readings
             )
@@ -380,7 +380,6 @@ class FabricStrategy:
             adapter=adapter,
             start_step=self._start_step,
         )
-        learner.horizons = self._horizons
         if self._restored is not None:
             learner.load_state_dict(self._restored)
         at_end_of_script(functools.partial(end_with_script, lambda: learner))

@@ -514,10 +514,12 @@ def test_a_schedule_that_counts_whole_epochs_is_refused_or_reaches_its_end(
     rates = []
     loop = one_cycle(kind, rates, is_by_hand)
     story = Story(loop, "shuffled", ((1, 40), (1, 40)), steps=None, epochs=1)
-    with pytest.raises(SettingError, match=r'LR\) lasts.*data="seed"'):
-        play(story)
-    (tmp_path / "run").rename(tmp_path / "refused")
-    play(Story(**vars(story) | {"data": "seed"}))
+    if kind == "trainer":
+        with pytest.raises(SettingError, match=r'LR\) lasts.*data="seed"'):
+            play(story)
+        (tmp_path / "run").rename(tmp_path / "refused")
+        story = Story(**vars(story) | {"data": "seed"})
+    play(story)
     assert rates[-1] < 0.01 * max(rates)
 
 
