@@ -231,6 +231,7 @@ class Fleet:
             self.left_out = {}
         self.checked.clear()
         self.syncer_up = True
+        self.at(self.now, self.tick, TICK)  # a server's first poll ends with one
 
     def load(self, saved: dict) -> None:
         """What the new core's checkpoint holds beside its state."""
