@@ -94,9 +94,10 @@ class WholeEpochs:
         self._are_needed = False
 
     def are_needed(self, loader: Any, optimizers: Sequence[Any]) -> bool:
-        """Return whether a scheduler from before the first loader lasts some of their epochs.
+        """Return whether a scheduler lasts a whole number of this or an earlier loader's epochs.
 
-        Without any `optimizers`, the schedulers of all count.
+        Only schedulers count that were made before the first loader was prepared, and that belong
+        to these optimizers. If none is given yet, those of any optimizer count.
         """
         if self._horizons is None:
             trained = set[int]().union(*map(parameter_ids, optimizers))

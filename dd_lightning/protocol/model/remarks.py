@@ -20,7 +20,7 @@ OTHER_BUFFERS = (
 
 
 class Remarks(SyncerPlugin):
-    """Says each remark once, whoever repeats it, and refuses other unsaved buffers."""
+    """Says each remark once, and refuses a learner whose non-persistent buffers differ."""
 
     def __init__(self) -> None:
         self.handlers = {Remark: self._remark, UnsavedBuffers: self._compare}

@@ -55,3 +55,19 @@ def test_the_export_is_the_scripts_model_although_forked_workers_end_before_it(t
     file = tmp_path / "export.pt"
     assert main(["export", str(tmp_path / "run"), "--format=state_dict", f"--out={file}"]) == 0
     torch.testing.assert_close(torch.load(file), torch.load(tmp_path / "own.pt"))
+
+
+FORKS = """
+import multiprocessing
+from dd_lightning.learner.process.stopping import at_end_of_script
+
+at_end_of_script(lambda _: print(multiprocessing.current_process().name, flush=True))
+worker = multiprocessing.get_context("fork").Process(target=int)
+worker.start()
+worker.join()
+"""
+
+
+def test_a_forked_worker_does_not_repeat_what_ends_the_script():
+    said = subprocess.check_output([sys.executable, "-c", FORKS], text=True, timeout=RUN_S)
+    assert said.split() == ["MainProcess"]
