@@ -356,7 +356,19 @@ def _mark(folder: Any, name: str) -> Any:
 
 
 def _read(folder: Place, name: str) -> Runs:
-    """Read a mark. Each line has a run's id and its writers, with tabs between them."""
+    """Read a mark that another learner may be changing."""
+    try:
+        return _parsed(folder, name)
+    except CheckpointRefused:
+        mark = _mark(folder, name)
+        if isinstance(mark, Url):  # some stores show a file while it is being written
+            with contextlib.suppress(OSError), mark.locked(LOCK_S):
+                return _parsed(folder, name)
+        raise
+
+
+def _parsed(folder: Place, name: str) -> Runs:
+    """Each line of a mark has a run's id and its writers, with tabs between them."""
     text = _verified(_mark(folder, name))
     if isinstance(folder, Path):
         text = migrate_mark(text, folder, name, folder_name)
@@ -393,7 +405,7 @@ def _header(text: str) -> str:
 def _changing(folder: Place, name: str) -> Iterator[Runs]:
     mark = _mark(folder, name)
     with mark.locked(LOCK_S) if isinstance(mark, Url) else _locked(mark):
-        runs = _read(folder, name)
+        runs = _parsed(folder, name)
         yield runs
         lines = ["\t".join([run, *writers]) + "\n" for run, writers in runs.items()]
         text = "".join(lines[-MOST_RUNS:])

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import random
 import shutil
+import threading
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -140,6 +142,24 @@ def test_learners_that_come_at_once_get_places_of_their_own_at_a_url(start, buck
             assert file.read() == name
     assert places("1", "run").to_save(f"{bucket}/1/last.pt") == f"{bucket}/1/last.pt"
     assert places("1", "run").to_load("https://127.0.0.1:1/a.pt") == "https://127.0.0.1:1/a.pt"
+
+
+def test_a_learner_waits_for_a_mark_that_another_is_writing_at_a_url(start, tmp_path, monkeypatch):
+    def write_slowly(store, path, content, **options):
+        with open(path, "wb") as file:
+            if content and not is_open.is_set():
+                is_open.set()
+                time.sleep(0.5)
+            file.write(content)
+
+    def ask(name):
+        assert name == "0" or is_open.wait(30)
+        found[name] = places(name, "run").to_save(f"{bucket}/last.pt")
+
+    bucket, found, is_open = f"local://{tmp_path}/b", {}, threading.Event()
+    monkeypatch.setattr(fsspec.get_filesystem_class("local"), "pipe_file", write_slowly)
+    run_threads(lambda: ask("0"), lambda: ask("1"))
+    assert found == {"0": f"{bucket}/last.pt", "1": f"{bucket}/learner-1/last.pt"}
 
 
 class Counting(pl.LightningDataModule):
