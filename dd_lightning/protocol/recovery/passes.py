@@ -340,9 +340,12 @@ class Pass:
         parts = []
         for source in sorted(self.done, key=lambda source: source.member.learner):
             # One weight serves all fragments. It is full although few steps are unmerged, if the
-            # snapshot has merged work that the global weights lack.
-            steps = max(part.work.steps for part in source.parts.values())
-            steps = max(steps, 1 if source.bits else 2 * algorithm.sync_every)
+            # snapshot may have merged work that the global weights lack. One from before the last
+            # commit lacks that commit instead.
+            works = [part.work for part in source.parts.values()]
+            is_behind = any(run.lineage.is_replaced(work.fragment, work.base) for work in works)
+            least = 1 if source.bits or is_behind else 2 * algorithm.sync_every
+            steps = max(least, *(work.steps for work in works))
             tokens = max(1, round(steps * run.sizes.batch_of(source.member)))
             weight = contribution_weight(tokens, steps, algorithm.sync_every, algorithm.weights)
             parts.append(replace(source.parts[round_.fragment], weight=weight))
