@@ -146,6 +146,7 @@ class Life:
         self.session = f"{self.name}.{next(self.fleet.serial)}"
         self.fleet.session_of[self.session] = self
         self.busy_up = now
+        self.fleet.down_busy.pop(self.name, None)  # a broken connection carries nothing more
         self.link.connected(now)
         self.pump(now)
 
