@@ -90,7 +90,8 @@ class RunProgress:
                 "trains nothing. Start it earlier or give the run more steps; under "
                 "algorithm.clock=own each learner makes all its steps.",
             )
-        tolerance = min(self.speed.slack, max(2, length / 20))
+        # At the edge of the slack, a learner would be moved right after its first step.
+        tolerance = max(2, min(self.speed.slack - 1, length / 20))
         is_near = abs(own - target) <= tolerance and max(own, target) < length
         return own if is_near else int(min(target, length))
 

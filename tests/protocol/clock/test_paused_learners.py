@@ -58,7 +58,7 @@ def test_equal_learners_skip_and_repeat_no_step(starts, pause_s, is_declared):
     assert fleet.events("warning") == []
 
 
-@each_seed(quick=1, slow=30)
+@each_seed(quick=1, slow=30, once_failed=[1799428395])
 def test_drawn_pauses(seed):
     draw = random.Random(seed)
     specs = [spec(), *(spec(start=draw.uniform(0, 25)) for _ in range(draw.randint(1, 3)))]
