@@ -40,7 +40,8 @@ class Pacer:
         self.is_owed = now < self.next_s
         return not self.is_owed
 
-    def reviewed(self, now: float, learners: int, step_s: float) -> None:
-        """Record a review of so many live learners."""
+    def reviewed(self, now: float, learners: int, step_s: float, latest_s: float) -> None:
+        """Record a review of so many live learners. The next one is possible by `latest_s`."""
         pause_s = min(step_s / REVIEWS_A_STEP, LONGEST_PAUSE_S)
-        self.next_s = now + pause_s if learners > FEW_LEARNERS else -math.inf
+        next_s = max(now, min(now + pause_s, latest_s))
+        self.next_s = next_s if learners > FEW_LEARNERS else -math.inf

@@ -571,6 +571,16 @@ class Rounds:
         patience_s = self.patience_s(self.run.members[learner])
         return min(asked.back_by_s, asked.first_s + patience_s)
 
+    @property
+    def gives_up_s(self) -> float:
+        """When the first round's patience with a member ends."""
+        ends = (
+            asked.first_s + self.patience_s(self.run.members[learner])
+            for round_ in self.run.book.open.values()
+            for learner, asked in round_.unanswered.items()
+        )
+        return min(ends, default=math.inf)
+
     def is_overdue(self, now: float) -> bool:
         """Whether `tick` is due at this instant: a grace window has run out, or the wait for a
         member, which its answer to another round may have shortened."""

@@ -329,7 +329,7 @@ class SyncerCore:
         self.ending.last.after_event(now)
         self.rounds.tick(now)
         self.settle(now)
-        self.run.pacer.reviewed(now, len(self.run.live), self.run.step_s)
+        self.run.pacer.reviewed(now, len(self.run.live), self.run.step_s, self.rounds.gives_up_s)
 
     def _download_patience_s(self, member: Member) -> float:
         """After so long a fragment counts as lost. A needless repeat would block a thin link."""

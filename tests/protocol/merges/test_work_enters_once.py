@@ -82,7 +82,7 @@ def drawn(seed, **algorithm):
     return CountingFleet(specs, seed, **algorithm)
 
 
-@each_seed(quick=4, slow=6, first=2)
+@each_seed(quick=4, slow=6, first=2, once_failed=[1799428175])
 def test_no_step_enters_twice(seed):
     times = drawn(seed).times_merged()
     assert times.max() == pytest.approx(1)
