@@ -97,21 +97,29 @@ class WholeEpochs:
         """Return whether a scheduler lasts a whole number of this or an earlier loader's epochs.
 
         Only schedulers count that were made before the first loader was prepared, and that belong
-        to these optimizers. If none is given yet, those of any optimizer count.
+        to these optimizers. If none is given yet, those count that no earlier training has left.
         """
         if self._horizons is None:
             trained = set[int]().union(*map(parameter_ids, optimizers))
+            if not trained:
+                gc.collect()
             self._horizons = [
                 horizon_of(scheduler)
                 for scheduler in _living_schedulers()
                 if hasattr(scheduler, "last_epoch")  # another thread may be making it
-                if not trained or trained & parameter_ids(scheduler.optimizer)
+                if _may_drive(scheduler.optimizer, trained)
             ]
         if has_indices(loader) and (length := length_of(loader)) > 2:
             # A schedule may end with its last step, or behind it.
             ends = (horizon % length for horizon in self._horizons if horizon)
             self._are_needed |= any(end in (0, length - 1) for end in ends)
         return self._are_needed
+
+
+def _may_drive(optimizer: Any, trained: set[int]) -> bool:
+    if trained:
+        return bool(trained & parameter_ids(optimizer))
+    return not getattr(optimizer, "_opt_called", False)  # torch sets it with the first step
 
 
 class Horizons:

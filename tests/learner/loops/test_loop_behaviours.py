@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import random
 import threading
 
@@ -202,6 +203,19 @@ def test_learners_with_the_same_seed_that_come_in_turn_share_an_epoch(running, l
         loop(model, ROWS, 3, learner=name)
         until(lambda: not running.core.run.live)  # Its lease is free once its goodbye has come.
     assert flat(east.batches + west.batches) == list(range(24))
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_the_scheduler_of_an_earlier_training_does_not_decide_on_an_epoch(running, is_kept):
+    earlier = [torch.optim.lr_scheduler.CosineAnnealingLR(sgd(Net()), T_max=8)]
+    if is_kept:
+        earlier[0].optimizer.step()
+    else:
+        earlier.append(earlier)  # so that it waits for a full collection of garbage
+        gc.collect()
+        del earlier
+    fabric(model := Recording(), ROWS, 3, learner="east")
+    assert len(flat(model.batches)) == len(ROWS) // 2
 
 
 @ALL_LOOPS
