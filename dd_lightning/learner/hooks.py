@@ -119,6 +119,7 @@ class LearnerHooks(Strategy):
     _restored_step = 0  # of that checkpoint
     _data_restored = False  # it has changed the state of the LightningDataModule
     _interrupted: tuple[dict[str, Any], Origin] | None = None  # of the last fit
+    _to_first_phase: Callable[[], None] | None = None  # after that fit
     _beginning: Beginning | None = None  # of this fit, from "post_setup" on
     _only_searches = False  # this `fit` is a call of the `Tuner`, and ends with its search
     _may_join = False  # the model is made, and a checkpoint is loaded if there is one
@@ -290,6 +291,9 @@ class LearnerHooks(Strategy):
 
     def setup_optimizers(self, trainer: Any) -> None:
         """Lightning's. A rollback needs their state from before a checkpoint is loaded."""
+        to_first_phase, self._to_first_phase = self._to_first_phase, None
+        if to_first_phase is not None and trainer.ckpt_path is None:
+            to_first_phase()
         super().setup_optimizers(trainer)
         if self._beginning is not None and self._first is None:
             self._beginning.note_optimizers(trainer)
@@ -731,6 +735,8 @@ class LearnerHooks(Strategy):
                 if (counter := self._joined.counter) is not None and not self._automatic:
                     state["step"] += counter.step_is_open  # its boundary has not come
                 self._interrupted = state, self._trainer_loops.origin
+                beginning = self._trainer_loops.beginning
+                self._to_first_phase = beginning.before_second_fit(self._trainer)
         self._first = self._cuts = self._restored = self._trainer_loops = self._scored = None
         self._may_join, self._beginning = False, None
         if self._learner is not None:
@@ -814,9 +820,8 @@ class LearnerHooks(Strategy):
         """Return the state for a copy, such as a loader's spawned worker gets with the module."""
         gone = ("_cuts", "_first", "_trainer_loops", "_may_join", "_restored")
         state = {name: one for name, one in super().__getstate__().items() if name not in gone}
-        state.pop("_scored", None)
-        state.pop("_savers", None)
-        state.pop("_beginning", None)
+        for name in ("_scored", "_savers", "_beginning", "_to_first_phase"):
+            state.pop(name, None)
         if self._learner is not None:
             state |= {"options": self.options.for_copies(), "runtime": None}
             if self._session is None and not self._learner.has_left:  # it could not join

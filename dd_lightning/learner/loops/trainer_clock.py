@@ -193,9 +193,7 @@ class TrainerClock:
         is_far = (
             math.isinf(lag) or not self._has_trained or lag > max(NEAR, self._steps_in_epoch(0))
         )
-        if is_far and self._must_show(
-            is_first_batch=not batches and (not self.step or lag <= most)
-        ):
+        if is_far and self._must_show(is_first_batch=not batches):
             return Plan(0, is_idle=True)
         if math.isinf(lag) and self._has_trained_in_epoch and most > 0:  # it may still have to save
             return Plan(self._landing(int(most), batches, may_train=False), is_idle=True)
@@ -224,7 +222,7 @@ class TrainerClock:
     def _must_show(self, is_first_batch: bool) -> bool:
         """Return whether a learner that has not trained yet makes the next step idly.
 
-        Scripts set things up in the first batch, and manual optimization has to show its habits.
+        Scripts set things up in an epoch's first batch, and manual optimization must show habits.
         """
         if self._has_trained:
             return False

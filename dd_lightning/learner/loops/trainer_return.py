@@ -6,7 +6,7 @@ From there it passes through its epochs to the run's step, as a late learner doe
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any
 
 from torch import Tensor, nn
@@ -19,6 +19,8 @@ from dd_lightning.learner.state.epoch_hooks import copies_of_buffers
 PLAIN = (bool, int, float, str, type(None))
 KEEP_THEIR_STATE = ("Checkpoint", "ProgressBar", "Timer")  # it is about files, or about the time
 OF_LIGHTNING = ("training", "_trainer", "_current_fx_name")  # attributes of a module
+TRAINED = "requires_grad"
+Slot = tuple[int, str]  # an object's id, and the name of an attribute
 
 
 class RateState:
@@ -65,13 +67,35 @@ class Phase:
             (weakref.ref(weight), weight.requires_grad) for weight in module.parameters()
         ]
 
-    def restore(self) -> None:
+    def restore(self, keep: Container[Slot] = ()) -> None:
+        """Go back to this phase, except for the attributes in `keep`."""
         for owner, values in self._values:
-            vars(owner).update(values)
-        for reference, is_trained in self._trained:
-            if (parameter := reference()) is not None and parameter.requires_grad != is_trained:
+            vars(owner).update(
+                {name: value for name, value in values.items() if (id(owner), name) not in keep}
+            )
+        for parameter, is_trained in self._parameters():
+            if parameter.requires_grad != is_trained and (id(parameter), TRAINED) not in keep:
                 parameter.requires_grad_(is_trained)
                 parameter.grad = None
+
+    def restoring_later(self) -> Callable[[], None]:
+        """Return a call that goes back to this phase, but keeps what is changed from now on."""
+        left = self._present()
+        return lambda: self.restore(keep={slot for slot, _ in self._present() - left})
+
+    def _present(self) -> set[tuple[Slot, Any]]:
+        present: set[tuple[Slot, Any]] = {
+            ((id(weight), TRAINED), weight.requires_grad) for weight, _ in self._parameters()
+        }
+        return present | {
+            ((id(owner), name), value)
+            for owner, _ in self._values
+            for name, value in _plain_values(owner).items()
+        }
+
+    def _parameters(self) -> list[tuple[nn.Parameter, bool]]:
+        held = ((reference(), is_trained) for reference, is_trained in self._trained)
+        return [(parameter, is_trained) for parameter, is_trained in held if parameter is not None]
 
 
 class Beginning:
@@ -107,6 +131,14 @@ class Beginning:
             self._rates = None
             self._configs = []
             self._sizes = {}
+
+    def before_second_fit(self, trainer: Any) -> Callable[[], None] | None:
+        """Return what a fit after an interrupt must call before it makes its optimizers.
+
+        A script that has replaced them would otherwise begin with those of its later phase.
+        """
+        self.release_replaced(trainer)
+        return self._phase.restoring_later() if self._phase and self._rates is None else None
 
     def restore(self, trainer: Any) -> None:
         """Take module, callbacks and optimizers back. The weights are not touched."""

@@ -30,6 +30,7 @@ SLOW = Events(slowness=3.0)
 REPORTED = {
     "warm-up by epoch": (Script("trainer", "warm_up", "epoch", ("max_epochs",)), Events(8.0)),
     "second phase": (Script(habits=("new_optimizer",)), Events()),
+    "late in the second phase": (Script(habits=("new_optimizer",)), Events(late_by=35)),
     "manual one-cycle": (Script("manual", "one_cycle", habits=("two_optimizers",)), SLOW),
     "told its epoch": (Script(scheduler="restarts", habits=("told_epoch",)), SLOW),
     "accumulation ramp": (Script(interval="epoch", habits=("accumulation_ramp",)), SLOW),
@@ -42,6 +43,7 @@ REPORTED = {
         Script("manual", "linear", habits=("two_schedulers",)),
         Events(interrupt_at=20),
     ),
+    "interrupted second phase": (Script(habits=("new_optimizer",)), Events(interrupt_at=35)),
     "interrupted loop": (Script("plain", pickles=True), Events(interrupt_at=35)),
     "reads max_steps": (Script(scheduler="linear"), Events(0.6)),
     "rollback at the end": (Script("plain"), Events(rollback=(STEPS - 1, 0))),
@@ -126,7 +128,7 @@ def check(run, alone):
 
 ONCE_FAILED = [1798941625, 1798962549, 1798962550, 1798962596]
 ONCE_FAILED += [1798976118, 1798976149, 1798976154, 1798976158, 1798976179, 1798989612]
-ONCE_FAILED += [1799428159]
+ONCE_FAILED += [1799428159, 1799428185]
 
 
 @each_seed(quick=3, slow=8, once_failed=ONCE_FAILED)

@@ -222,6 +222,27 @@ def test_a_fit_goes_on_after_ctrl_c_and_a_new_model_is_told_of_the_runs_weights(
     assert "takes over that run's weights" in caplog.text
 
 
+def test_a_second_fit_returns_to_the_first_phase_and_keeps_what_the_user_has_changed():
+    def act(module, _):
+        if module.global_step >= 2 and not module.is_late:
+            module.is_late, module.rate = True, module.rate / 2
+            module.trainer.strategy.setup_optimizers(module.trainer)
+        if module.global_step == 5 and module.note == "first":
+            raise KeyboardInterrupt
+
+    fitter, handler = trainer_of(max_steps=12), signal.getsignal(signal.SIGINT)
+    module = Module(Probe(act))
+    module.is_late, module.rate, module.note = False, 1.0, "first"
+    with pytest.raises(SystemExit):
+        fitter.fit(module, DataLoader(ROWS))
+    signal.signal(signal.SIGINT, handler)
+    module.note, phases = "second", []
+    configure = module.configure_optimizers
+    module.configure_optimizers = lambda: phases.append(module.is_late) or configure()
+    fitter.fit(module, DataLoader(ROWS))
+    assert (phases, module.rate, module.note) == ([False, True], 0.5, "second")
+
+
 def test_hugging_faces_trainer_goes_on_after_ctrl_c():
     def note(_, callback):
         rates.append(callback.learner.optimizers[0].param_groups[0]["lr"])
