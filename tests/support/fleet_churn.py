@@ -489,9 +489,6 @@ class Churn:
 
     @property
     def least_steps(self):
-        return self.least_of(self.steps)
-
-    def least_of(self, steps):
         """Each apply discards the steps that were made while the fragment travelled.
 
         That is one step, unless links are thin. Over a third of a round would be kept. Rounds may
@@ -500,14 +497,14 @@ class Churn:
         """
 
         def discarded(transfer_s, every=self.sync_every):
-            return steps * min(1 / 3, max(1, 2 * transfer_s) / every)
+            return self.steps * min(1 / 3, max(1, 2 * transfer_s) / every)
 
         least = discarded(min(machine.spec.transfer for machine in self.sites.values()))
         slowest_s = self.strict.slowest_s + 4 * self.syncer.hop_of(1)  # pull, merge and both ways
         most = discarded(slowest_s)
         if self.syncer.config.algorithm.halves_interval:  # twice as many applies
             most = discarded(slowest_s, self.sync_every / 2)
-        return steps - max(least, min(most, float(self.strict.discarded.max())))
+        return self.steps - max(least, min(most, float(self.strict.discarded.max())))
 
     def said(self, words):
         rows = self.syncer.events("warning") + self.syncer.events("note")

@@ -81,7 +81,8 @@ class StrictJudge:
         """A checkpoint is whole, and holds the steps under which it is listed."""
         self.whole(theta, "a checkpoint")
         if not self.churn.budget:
-            least = self.churn.least_of(step) * self.churn.least_batch - self.usual
+            least = self.churn.least_steps * step / self.churn.steps * self.churn.least_batch
+            least -= self.usual
             assert sums(theta).min() >= least, f"step {step} is saved as {sums(theta).tolist()}"
 
     def stepped(self, machine):
