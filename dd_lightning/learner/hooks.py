@@ -54,7 +54,7 @@ from dd_lightning.learner.loops import (
 from dd_lightning.learner.loops.trainer_clock import accumulation_ramp, steps_of_epochs
 from dd_lightning.learner.loops.trainer_idle import has_hook, is_ours
 from dd_lightning.learner.loops.trainer_loops import FirstCallback, Origin, TrainerLoops
-from dd_lightning.learner.loops.trainer_return import Beginning
+from dd_lightning.learner.loops.trainer_return import Beginning, SecondFit
 from dd_lightning.learner.optimizers import mark_plateaus
 from dd_lightning.learner.options import Identity, Options
 from dd_lightning.learner.process import interrupts
@@ -119,7 +119,7 @@ class LearnerHooks(Strategy):
     _restored_step = 0  # of that checkpoint
     _data_restored = False  # it has changed the state of the LightningDataModule
     _interrupted: tuple[dict[str, Any], Origin] | None = None  # of the last fit
-    _to_first_phase: Callable[[], None] | None = None  # after that fit
+    _second_fit: SecondFit | None = None  # after that fit
     _beginning: Beginning | None = None  # of this fit, from "post_setup" on
     _only_searches = False  # this `fit` is a call of the `Tuner`, and ends with its search
     _may_join = False  # the model is made, and a checkpoint is loaded if there is one
@@ -291,9 +291,8 @@ class LearnerHooks(Strategy):
 
     def setup_optimizers(self, trainer: Any) -> None:
         """Lightning's. A rollback needs their state from before a checkpoint is loaded."""
-        to_first_phase, self._to_first_phase = self._to_first_phase, None
-        if to_first_phase is not None and trainer.ckpt_path is None:
-            to_first_phase()
+        if self._second_fit is not None and trainer.ckpt_path is None:
+            self._second_fit.before_optimizers()
         super().setup_optimizers(trainer)
         if self._beginning is not None and self._first is None:
             self._beginning.note_optimizers(trainer)
@@ -314,6 +313,8 @@ class LearnerHooks(Strategy):
             for owner in (self._trainer.datamodule, self.lightning_module):
                 self._shared_data.release_hook(owner)
             self._places_log_dir = True
+            if self._second_fit is not None and self._is_fitting:
+                self._second_fit.before_setup(self._trainer)
         elif name == "post_setup":  # the callbacks have chosen their default folders
             self._place_checkpoints()
             self._beginning = Beginning(self._trainer) if self._is_fitting else None
@@ -405,6 +406,7 @@ class LearnerHooks(Strategy):
         self._trainer_loops = TrainerLoops(
             trainer, learner, origin, self._beginning, lambda: self._is_training
         )
+        self._trainer_loops.second_fit = self._second_fit if learner.was_interrupted else None
         # a loader that was made to count steps, or for a search, is of no use: it is made anew
         trainer.fit_loop._combined_loader = None
         self._first = FirstCallback(
@@ -484,6 +486,8 @@ class LearnerHooks(Strategy):
         if self._restored and (ramp := accumulation_ramp(trainer)):
             # Lightning forgets it in an epoch that it resumes, which then has more steps.
             trainer.accumulate_grad_batches = ramp(trainer.current_epoch)
+        if learner.broken_off:  # the hooks of the epochs that it passes may change the weights
+            learner.require_same_model()
         self._loops.begin()
         has_epochs = math.isfinite(trainer.num_training_batches)
         learner.adapter.passes_epochs = has_epochs and self.options.start_epoch != "run"
@@ -729,14 +733,13 @@ class LearnerHooks(Strategy):
             self._cuts.close()
         if self._trainer_loops is not None:
             self._trainer_loops.release()
-            self._interrupted = None
+            self._interrupted = self._second_fit = None
             if error is not None and self._joined.own_steps and not self._joined.has_finished:
                 state = interrupts.in_any_run(self._joined.position())
                 if (counter := self._joined.counter) is not None and not self._automatic:
                     state["step"] += counter.step_is_open  # its boundary has not come
                 self._interrupted = state, self._trainer_loops.origin
-                beginning = self._trainer_loops.beginning
-                self._to_first_phase = beginning.before_second_fit(self._trainer)
+                self._second_fit = self._trainer_loops.beginning.second_fit(self._trainer)
         self._first = self._cuts = self._restored = self._trainer_loops = self._scored = None
         self._may_join, self._beginning = False, None
         if self._learner is not None:
@@ -820,7 +823,7 @@ class LearnerHooks(Strategy):
         """Return the state for a copy, such as a loader's spawned worker gets with the module."""
         gone = ("_cuts", "_first", "_trainer_loops", "_may_join", "_restored")
         state = {name: one for name, one in super().__getstate__().items() if name not in gone}
-        for name in ("_scored", "_savers", "_beginning", "_to_first_phase"):
+        for name in ("_scored", "_savers", "_beginning", "_second_fit"):
             state.pop(name, None)
         if self._learner is not None:
             state |= {"options": self.options.for_copies(), "runtime": None}

@@ -32,7 +32,7 @@ from dd_lightning.learner.checks.foreign_weights import require_reachable_weight
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.checks.last_weights import Trail, Uploaded
 from dd_lightning.learner.checks.ranks import RanksAgree
-from dd_lightning.learner.checks.refits import FINISHED, Finished, remember_weights
+from dd_lightning.learner.checks.refits import FINISHED, SAME_MODEL, Finished, remember_weights
 from dd_lightning.learner.checks.steps import StepWatch
 from dd_lightning.learner.checks.watch import TrainingWatch
 from dd_lightning.learner.clock.pacing import Pacing
@@ -182,6 +182,8 @@ class Learner(Pacing):
         self._block = contextlib.ExitStack()
         self._is_in_block = False
         self._earlier: Finished | None = None  # a training of this process in the same run
+        self.broken_off: Finished | None = None  # likewise, one that did not finish
+        self._to_compare: Finished | None = None  # the later of the two
         self._step_watch = StepWatch(self._module, self._warn)
         self._hooks: list[RemovableHandle] = []
         self._observers: list[Callable[[], None]] = []
@@ -554,6 +556,13 @@ class Learner(Pacing):
         """Set the step at which this learner begins. A second training starts its own schedule."""
         welcome = self.welcome
         self._earlier = earlier if earlier is not None and earlier.is_before(welcome) else None
+        broken_off = interrupts.JOINED.broken_off.get(self.adapter.options.identity)
+        is_resumed = self.has_checkpoint and not self.was_interrupted
+        is_before = broken_off is not None and not is_resumed and broken_off.is_before(welcome)
+        self.broken_off = broken_off if is_before else None
+        if self.broken_off and not self.was_interrupted and session.config.learners == 1:
+            self._earlier = self.broken_off  # no other learner goes on with the first schedule
+        self._to_compare = self.broken_off or (None if self.was_interrupted else self._earlier)
         if self._earlier is not None:
             self.count_own_steps()
             for syncer in session.syncers:
@@ -566,15 +575,6 @@ class Learner(Pacing):
         self.first_step = session.steps
         if self.own_steps:
             self.first_step = self.restored.get("first_step", 0)
-        identity = self.adapter.options.identity
-        is_new = self._earlier is None and not self.has_checkpoint and not self.was_interrupted
-        was_here_before = interrupts.JOINED.runs.get(identity) == welcome.run_id
-        interrupts.JOINED.runs[identity] = welcome.run_id
-        if is_new and was_here_before and welcome.initialized:
-            tell(
-                f"this process has trained in run {welcome.run_id} before, and takes over that "
-                "run's weights. To train a new model from its own weights, start a new run"
-            )
 
     def skip_batches(self, batches: int) -> None:
         """Count the batches that a restart has skipped as steps, so that the rates fit the data.
@@ -612,10 +612,21 @@ class Learner(Pacing):
             self._before_load()
             self._joined.fetch()
 
+    def require_same_model(self) -> None:
+        """Raise CannotTakePart if an earlier training of this process has left other weights.
+
+        All ranks call it. Only the first call compares.
+        """
+        if self._to_compare is not None:
+            name = self.adapter.options.identity.learner
+            self._to_compare.require_same_model(self._module, self._bare, self.group, name)
+        self._to_compare = None
+
     def _before_load(self) -> None:
         """Find the script's copies of the model, as long as they equal it."""
         if self.group is not None:  # a validation may have left whole parameters, which FSDP frees
             reshard(self.adapter.root or self._module)
+        self.require_same_model()
         holders = self.adapter.companions
         if holders and not (self._has_loaded or self.has_checkpoint):
             guarded(
@@ -657,8 +668,6 @@ class Learner(Pacing):
         adapter = self.adapter
         module = self._module
         self._before_load()
-        if self._earlier is not None and not self.was_interrupted:
-            self._earlier.require_same_model(module, self.group, adapter.options.identity.learner)
         optimizers = [stepping(optimizer) for optimizer in self.optimizers]
         adapter.stop.listen()
         algorithm = session.config.algorithm
@@ -963,6 +972,8 @@ class Learner(Pacing):
             reason = goodbye_after(error, is_group=self.group is not None)
         elif self.has_finished:
             remember_weights(self.adapter.options.identity, self._module, self.group)
+        if self._has_loaded:
+            self._remember_break(is_replaced=error is None)
         self._watch.close()
         self.epoch_hooks.release()
         self._last_state = self.position()
@@ -993,6 +1004,22 @@ class Learner(Pacing):
             result.drop()
         if self._global is None or not self._global.goes_on:
             session.close(reason if says_goodbye else "")
+
+    def _remember_break(self, is_replaced: bool) -> None:
+        """Note the weights of a training that has not finished, for the next one to compare.
+
+        Args:
+            is_replaced: a newer learner takes its place, so the script has run since its last step.
+        """
+        identity = self.adapter.options.identity
+        if self.has_finished:
+            interrupts.JOINED.broken_off.pop(identity, None)
+        elif self._has_stepped or self.broken_off:
+            left = Finished(self.welcome, weakref.ref(self._bare))
+            interrupts.JOINED.broken_off[identity] = left
+            if self.group is None:  # else the device may be stuck in a collective
+                left.was_replaced = is_replaced and self.trail.is_replaced
+                guarded(SAME_MODEL, None, left.add, self._module)
 
     # ------------------------------------------------------------------ pieces
 

@@ -26,7 +26,7 @@ from dd_lightning.protocol.messages import Welcome
 TENSORS = 16  # that are compared
 SAME_MODEL = "whether a second training has the same model"
 NEW_MODEL = (
-    "learner {learner!r} has finished a training in run {run}, and now begins another with other "
+    "learner {learner!r} has trained in run {run}, and now begins another training with other "
     "weights, which the run's would replace: give each model (fold, trial, stage) a run of its "
     "own, or go on with the weights as the first training left them, or from its checkpoint."
 )
@@ -34,11 +34,16 @@ NEW_MODEL = (
 
 @dataclass(slots=True)
 class Finished:
-    """Samples of the weights with which an earlier training in this process ended."""
+    """Samples of the weights with which an earlier training in this process ended.
+
+    Attributes:
+        was_replaced: the script had put other weights in the place of the trained ones by then.
+    """
 
     welcome: Welcome
     module: weakref.ref[nn.Module]
     samples: list[Mapping[str, Tensor]] = field(default_factory=list)
+    was_replaced: bool = False
 
     def add(self, module: nn.Module) -> None:
         """Remember a sample of the module's weights as a result of the finished training."""
@@ -48,10 +53,15 @@ class Finished:
             {canonical_name(name): rounded_sample(tensor) for name, tensor in chosen}
         )
 
-    def has_left(self, module: nn.Module) -> bool:
-        """Return whether the module holds weights with which this training ended."""
+    def has_left(self, module: nn.Module, bare: nn.Module) -> bool:
+        """Return whether the module holds weights with which this training ended.
+
+        Without samples, that is assumed of the same `bare` module.
+        """
+        if not self.samples:
+            return self.module() is bare
         own = {canonical_name(name): parameter for name, parameter in module.named_parameters()}
-        return not self.samples or any(
+        return not self.was_replaced and any(
             all(
                 name in own and torch.equal(rounded_sample(own[name]), was)
                 for name, was in earlier.items()
@@ -59,9 +69,11 @@ class Finished:
             for earlier in self.samples
         )
 
-    def require_same_model(self, module: nn.Module, group: Group | None, learner: str) -> None:
+    def require_same_model(
+        self, module: nn.Module, bare: nn.Module, group: Group | None, learner: str
+    ) -> None:
         """Raise CannotTakePart on every rank if the module holds other weights on any."""
-        is_same = guarded(SAME_MODEL, True, self.has_left, module)
+        is_same = guarded(SAME_MODEL, True, self.has_left, module, bare)
         if group is not None:
             is_same = all(row[0] for row in group.all_gather([is_same]))
         if not is_same:

@@ -408,6 +408,8 @@ class FabricStrategy:
         self._evaluations = 0
         if learner.counter is None:
             learner.join()
+            if learner.broken_off:  # as the next fold's Fabric finds it, which is no late learner
+                learner.require_same_model()
             self._take_loaders()
             self._plan(learner)
             learner.start()

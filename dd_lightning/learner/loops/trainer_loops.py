@@ -20,12 +20,18 @@ from dd_lightning.learner.lightning import Callback, LambdaCallback
 from dd_lightning.learner.loops import trainer_idle
 from dd_lightning.learner.loops.trainer_clock import TrainerClock
 from dd_lightning.learner.loops.trainer_place import FirstBatch, begin_epoch, set_epoch
-from dd_lightning.learner.loops.trainer_return import Beginning
+from dd_lightning.learner.loops.trainer_return import Beginning, RateState, SecondFit
+from dd_lightning.learner.optimizers import BY_METRIC
 
 CANNOT_PRUNE = (
     "ModelPruning cannot follow the run to step {step}: its masks come from weights that this "
     "learner does not have. Start all learners together and resume them from their checkpoints, or "
     "prune after the training."
+)
+RATES_KEPT = (
+    "a validation hook has changed the learning rate in an epoch that this learner has missed. "
+    "That is undone, since the score is not that epoch's. If the change goes by the epoch and not "
+    "by the score, make it in `on_train_epoch_start`."
 )
 BY_OWN_PASSES = (
     "its loader has no length, so its epochs are its own passes, and its {name} may be at another "
@@ -170,7 +176,7 @@ class _ValidationLoop(_Loop):
         return self.trainer.strategy._validate(self._run)
 
     def _run(self) -> Any:
-        with self._ours.between_epochs():
+        with self._ours.between_epochs(), self._ours.rates_by_score():
             return self._plain.run()
 
 
@@ -259,11 +265,12 @@ class TrainerLoops:
         self.has_begun = False  # the loader is made, and the start hooks have run
         self.feed = Feed(trainer, learner, self.clock)
         self.first_batch: FirstBatch | None = None  # of a learner whose data goes on
+        self.second_fit: SecondFit | None = None  # after an interrupt
         self.is_idle = False  # the present batch
         self.is_scored = False  # no batch was trained since the last validation
         self._is_automatic = trainer.lightning_module.automatic_optimization
         self._was_ended = False
-        self._has_warned = False
+        self._has_warned = self._has_kept_rates = False
         self._in_batch = contextlib.ExitStack()
         epoch_loop = trainer.fit_loop.epoch_loop
         self._loops = trainer.fit_loop, epoch_loop, epoch_loop.val_loop
@@ -278,9 +285,13 @@ class TrainerLoops:
             self.beginning.note_optimizers(self._trainer)
         if self._learner.was_interrupted:  # `fit` has made its schedulers anew
             self.go_back()
+        if self.second_fit is not None:
+            self.second_fit.begin(self._learner.epoch_hooks)
 
     def release(self) -> None:
         """Give the loops their own classes back."""
+        if self.second_fit is not None:  # if it has ended before the epoch of the interrupt
+            self.second_fit.before_epoch(math.inf, self._learner.epoch_hooks)
         for loop in self._loops:
             loop.__class__ = type(loop).__bases__[1]
 
@@ -354,6 +365,8 @@ class TrainerLoops:
         ):
             while trainer.current_epoch + 1 != self.clock.epochs and self.clock.skip_epoch():
                 set_epoch(trainer, trainer.current_epoch + 1)
+        if self.second_fit is not None:
+            self.second_fit.before_epoch(trainer.current_epoch, self._learner.epoch_hooks)
         if self._is_after_training:
             trainer.strategy._hand_in()
 
@@ -377,6 +390,29 @@ class TrainerLoops:
         if self.clock.has_missed_epoch and self.is_training():
             return trainer_idle.missed_epoch(self._trainer)
         return contextlib.nullcontext()
+
+    @contextlib.contextmanager
+    def rates_by_score(self) -> Iterator[None]:
+        """Wrap a validation. Rates that its hooks set by hand are treated as `ReduceLROnPlateau`'s.
+
+        All missed epochs have one score, so a script would see a plateau in each. Its changes are
+        undone there, and a newcomer takes over another learner's rates.
+        """
+        trainer = self._trainer
+        state = RateState(trainer)
+        before = self.clock.by_hand.read()
+        yield
+        if self.clock.by_hand.read() == before or any(state.calls_since().values()):
+            return
+        scheduled = [config.scheduler.optimizer for config in trainer.lr_scheduler_configs]
+        for optimizer in trainer.optimizers:
+            if optimizer not in scheduled:
+                vars(optimizer)[BY_METRIC] = True
+        if self.is_training() and self.clock.has_missed_epoch:
+            state.restore()
+            if not self._has_kept_rates:
+                self._learner._warn(RATES_KEPT)
+            self._has_kept_rates = True
 
     # ------------------------------------------------------------------ batches
 

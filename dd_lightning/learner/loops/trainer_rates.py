@@ -33,11 +33,11 @@ class RatesByHand:
 
     def accept(self) -> None:
         """The schedulers have stepped."""
-        self._rates = self._read()
+        self._rates = self.read()
 
     def look(self) -> None:
         """The script's hooks have run."""
-        self.are_set |= self._read() != self._rates
+        self.are_set |= self.read() != self._rates
 
     def end_step(self, position: int, has_skipped: bool) -> bool:
         """Return whether the skip before the step at this position is to be taken back."""
@@ -50,6 +50,7 @@ class RatesByHand:
             self.end = None
         return False
 
-    def _read(self) -> list[float]:
+    def read(self) -> list[float]:
+        """Return the present rates."""
         groups = (group for own in self._trainer.optimizers for group in own.param_groups)
         return [rate for group in groups if isinstance(rate := group.get("lr"), float)]

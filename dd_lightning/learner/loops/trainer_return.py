@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from dd_lightning.learner.clock.schedulers import Schedule
 from dd_lightning.learner.loops.trainer_idle import is_kind, is_ours
 from dd_lightning.learner.optimizers import copy_of, set_option
-from dd_lightning.learner.state.epoch_hooks import copies_of_buffers
+from dd_lightning.learner.state.epoch_hooks import EpochHooks, copies_of_buffers
 
 PLAIN = (bool, int, float, str, type(None))
 KEEP_THEIR_STATE = ("Checkpoint", "ProgressBar", "Timer")  # it is about files, or about the time
@@ -59,10 +59,14 @@ class RateState:
 
 
 class Phase:
-    """The numbers, strings and flags of a module and its callbacks, and which layers are frozen."""
+    """The numbers, strings and flags of a module, its layers and its callbacks, and which layers
+    are frozen."""
 
     def __init__(self, module: nn.Module, callbacks: Iterable[Any]) -> None:
         self._values = [(owner, _plain_values(owner)) for owner in (module, *callbacks)]
+        for layer in list(module.modules())[1:]:  # wrappers and metrics have private state
+            values = _plain_values(layer).items()
+            self._values.append((layer, {name: own for name, own in values if name[0] != "_"}))
         self._trained = [
             (weakref.ref(weight), weight.requires_grad) for weight in module.parameters()
         ]
@@ -82,6 +86,17 @@ class Phase:
         """Return a call that goes back to this phase, but keeps what is changed from now on."""
         left = self._present()
         return lambda: self.restore(keep={slot for slot, _ in self._present() - left})
+
+    def restoring_unchanged(self) -> Callable[[], None]:
+        """Return a call that restores the attributes that have not changed so far. It freezes and
+        thaws nothing."""
+        noted = {
+            ((id(owner), name), value)
+            for owner, values in self._values
+            for name, value in values.items()
+        }
+        keep = {slot for slot, _ in self._present() - noted}
+        return lambda: self.restore(keep)
 
     def _present(self) -> set[tuple[Slot, Any]]:
         present: set[tuple[Slot, Any]] = {
@@ -132,13 +147,11 @@ class Beginning:
             self._configs = []
             self._sizes = {}
 
-    def before_second_fit(self, trainer: Any) -> Callable[[], None] | None:
-        """Return what a fit after an interrupt must call before it makes its optimizers.
-
-        A script that has replaced them would otherwise begin with those of its later phase.
-        """
+    def second_fit(self, trainer: Any) -> SecondFit:
+        """Return what the next fit needs, since this one is interrupted."""
         self.release_replaced(trainer)
-        return self._phase.restoring_later() if self._phase and self._rates is None else None
+        goes_back = self._phase.restoring_later() if self._phase and self._rates is None else None
+        return SecondFit(trainer.current_epoch, goes_back)
 
     def restore(self, trainer: Any) -> None:
         """Take module, callbacks and optimizers back. The weights are not touched."""
@@ -160,6 +173,49 @@ class Beginning:
                     optimizer.state.pop(parameter, None)
             del optimizer.param_groups[size:]
         self._rates.restore()
+
+
+class SecondFit:
+    """Takes a Trainer's next fit to where an interrupt has broken one off.
+
+    That fit passes through the epochs again, so that its new optimizers get the hooks' changes. The
+    module has those already, so what the hooks do to it once more is undone.
+
+    Args:
+        to_first_phase: if given, the module goes back instead, and is changed by the hooks anew.
+    """
+
+    def __init__(self, epoch: int, to_first_phase: Callable[[], None] | None) -> None:
+        self._epoch = epoch
+        self._to_first_phase = to_first_phase
+        self._phase: Phase | None = None
+        self._restore: Callable[[], None] | None = None
+        self._buffers: dict[str, Tensor] = {}
+
+    def before_setup(self, trainer: Any) -> None:
+        """Note the module as the script hands it over."""
+        if self._to_first_phase is None:
+            self._phase = Phase(trainer.lightning_module, _of_script(trainer))
+
+    def before_optimizers(self) -> None:
+        """A script that has replaced its optimizers would otherwise make those of a later phase."""
+        if self._to_first_phase is not None:
+            self._to_first_phase()
+            self._to_first_phase = None
+
+    def begin(self, hooks: EpochHooks) -> None:
+        """The hooks that begin a fit have run. What they have set is theirs to set."""
+        if self._phase is not None:
+            self._restore = self._phase.restoring_unchanged()
+            self._buffers = copies_of_buffers(hooks.module)
+            hooks.begin()
+
+    def before_epoch(self, epoch: float, hooks: EpochHooks) -> None:
+        """Undo the repeated changes, once the epoch of the interrupt is reached."""
+        if self._restore is not None and epoch >= self._epoch:
+            self._restore()
+            self._restore = None
+            hooks.go_back(self._buffers)
 
 
 def _of_script(trainer: Any) -> list[Any]:

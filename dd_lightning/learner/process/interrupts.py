@@ -9,6 +9,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from dd_lightning.learner.checks.refits import Finished
 from dd_lightning.learner.options import Identity
 from dd_lightning.learner.state.entries import stepping
 
@@ -22,7 +23,7 @@ _STATES: weakref.WeakKeyDictionary[Optimizer, dict[str, Any]] = weakref.WeakKeyD
 class _Joined(threading.local):
     def __init__(self) -> None:
         self.learners: dict[Identity, Any] = {}
-        self.runs: dict[Identity, str] = {}  # the run that each has joined last
+        self.broken_off: dict[Identity, Finished] = {}  # the last training, if it did not finish
 
 
 JOINED = _Joined()  # Fabric and Hugging Face's Trainer do not tell their learner of an interrupt

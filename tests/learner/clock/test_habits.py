@@ -170,6 +170,22 @@ def test_missed_epochs_do_not_change_the_runs_weights_a_second_time(play, event)
     assert all(abs(last_training(run, index).head.bias.item()) < 1 for index in (0, 1))
 
 
+def test_a_late_learner_takes_no_missed_epochs_for_a_plateau(play):
+    class Anneals(habits.Habit):
+        """Its score stays the same only if its weights do. It has one real plateau."""
+
+        score = None
+
+        def on_validation_epoch_end(self):
+            score = self.trainer.callback_metrics["val_loss"].item()
+            if score == self.score or self.current_epoch == 1:
+                self.trainer.optimizers[0].param_groups[0]["lr"] /= 4
+            self.score = score
+
+    run, plain = play(Anneals, Events(late_by=50)), Anneals().run()
+    assert run.rates(1) and all(noted == plain.rates[step][2] for step, _, noted in run.rates(1))
+
+
 def test_a_buffer_that_a_hook_initializes_and_steps_then_change_is_averaged(play):
     class Codebook(habits.Habit):
         def __init__(self, *arguments):

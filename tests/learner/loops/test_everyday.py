@@ -18,7 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader, random_split
 
 from dd_lightning.errors import SettingError
-from dd_lightning.learner import Options, folders
+from dd_lightning.learner import CannotTakePart, Options, folders
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loops.fabric import FabricStrategy
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
@@ -45,9 +45,10 @@ def running(monkeypatch, tmp_path, request):
     timeouts = {"stay": WAIT_S, "rejoin": WAIT_S}
     algorithm = {"preset": "auto", "min_learners": 1, "quorum": 1}
     algorithm |= getattr(request, "param", {})
+    learners = algorithm.pop("learners", 2)
     with memory_syncers(monkeypatch) as start:
         yield start(
-            SyncerConfig.load({"learners": 2, "algorithm": algorithm, "timeouts": timeouts})
+            SyncerConfig.load({"learners": learners, "algorithm": algorithm, "timeouts": timeouts})
         )
 
 
@@ -201,9 +202,7 @@ def test_a_pretrained_part_that_is_replaced_is_named(running, seed, scale, is_wa
     assert warned(running, "values of 2.weight were replaced") == is_warned
 
 
-def test_a_fit_goes_on_after_ctrl_c_and_a_new_model_is_told_of_the_runs_weights(caplog):
-    caplog.set_level("INFO", "dd_lightning")
-
+def test_a_fit_goes_on_after_ctrl_c():
     def count(module, _):
         if module.trainer.strategy.is_idle:
             return
@@ -217,9 +216,95 @@ def test_a_fit_goes_on_after_ctrl_c_and_a_new_model_is_told_of_the_runs_weights(
         with pytest.raises(SystemExit):
             fitter.fit(module, DataLoader(ROWS))
         signal.signal(signal.SIGINT, handler)
-    assert steps == [*range(8), 7, 8] and "takes over" not in caplog.text
-    trainer_of(max_steps=12).fit(Module(Probe()), DataLoader(ROWS))
-    assert "takes over that run's weights" in caplog.text
+    assert steps == [*range(8), 7, 8]
+
+
+def interrupt(fitter, module):
+    handler = signal.getsignal(signal.SIGINT)
+    with pytest.raises(SystemExit):
+        fitter.fit(module, DataLoader(ROWS, 25))
+    signal.signal(signal.SIGINT, handler)
+
+
+def stops_once(at):
+    def stop(module, _):
+        if module.global_step == at and not stops:
+            stops.append(at)
+            raise KeyboardInterrupt
+
+    stops = []
+    return Probe(stop)
+
+
+@pytest.mark.parametrize("is_same_module", [False, True])
+def test_other_weights_are_refused_after_ctrl_c(is_same_module):
+    fitter, module = trainer_of(max_steps=12), Module(stops_once(5))
+    first = copy.deepcopy(module.state_dict())
+    interrupt(fitter, module)
+    if not is_same_module:
+        fitter, module = trainer_of(max_steps=12), Module(Probe())
+    module.load_state_dict(first)
+    with pytest.raises(CannotTakePart, match="a run of its own"):
+        fitter.fit(module, DataLoader(ROWS, 25))
+
+
+@pytest.mark.parametrize("is_same_module", [False, True])
+def test_a_new_fabric_for_the_next_fold_is_refused(is_same_module):
+    def train(net):
+        strategy = FabricStrategy(package="lightning.fabric", **options("0"))
+        own = Fabric(accelerator="cpu", devices=1, strategy=strategy)
+        model, optimizer = own.setup(net, torch.optim.AdamW(net.parameters()))
+        learners.append(strategy.learner)
+        for batch in own.setup_dataloaders(DataLoader(ROWS, 5)):
+            own.backward(model(**batch)["loss"])
+            optimizer.step()
+
+    learners, net = [], Net()
+    other = copy.deepcopy(net)
+    train(net)
+    if is_same_module:
+        net.load_state_dict(other.state_dict())
+    with pytest.raises(CannotTakePart, match="a run of its own"):
+        train(net if is_same_module else other)
+    learners[-1].leave()
+
+
+@pytest.mark.parametrize("running", [{"learners": 1}], indirect=True)
+def test_a_lone_learners_new_trainer_makes_all_its_steps_after_ctrl_c():
+    def count(module, _):
+        steps.append((module.global_step, module.trainer.strategy.is_idle))
+
+    interrupt(trainer_of(max_steps=20), module := Module(stops_once(10)))
+    steps, module.probe = [], Probe(count)
+    trainer_of(max_steps=6).fit(module, DataLoader(ROWS, 25))
+    assert steps == [(step, False) for step in range(6)]
+
+
+class Annealed(Module):
+    def __init__(self, probe):
+        super().__init__(probe)
+        self.temperature, self.batches, self.drop = 1.0, 0, nn.Dropout(0.0)
+        self.register_buffer("beta", torch.zeros(()))
+
+    def on_train_epoch_end(self):
+        self.temperature *= 0.9
+        self.drop.p += 0.05
+        self.beta += 1
+        self.net.apply(lambda layer: isinstance(layer, nn.Linear) and layer.bias.data.add_(1))
+
+    def on_train_batch_end(self, *_):
+        self.batches += 1
+
+
+def test_a_second_fit_does_not_repeat_what_the_hooks_have_done_to_the_module():
+    def values_after(fitter):
+        interrupt(fitter, module := Annealed(stops_once(12)))
+        module.temperature *= 2
+        fitter.fit(module, DataLoader(ROWS, 25))
+        return module.temperature, module.drop.p, module.beta.item(), module.batches
+
+    plain = values_after(pl.Trainer(**QUIET | {"max_epochs": 5}))
+    assert values_after(trainer_of(max_epochs=5)) == pytest.approx(plain)
 
 
 def test_a_second_fit_returns_to_the_first_phase_and_keeps_what_the_user_has_changed():
@@ -230,16 +315,13 @@ def test_a_second_fit_returns_to_the_first_phase_and_keeps_what_the_user_has_cha
         if module.global_step == 5 and module.note == "first":
             raise KeyboardInterrupt
 
-    fitter, handler = trainer_of(max_steps=12), signal.getsignal(signal.SIGINT)
-    module = Module(Probe(act))
+    fitter, module = trainer_of(max_steps=12), Module(Probe(act))
     module.is_late, module.rate, module.note = False, 1.0, "first"
-    with pytest.raises(SystemExit):
-        fitter.fit(module, DataLoader(ROWS))
-    signal.signal(signal.SIGINT, handler)
+    interrupt(fitter, module)
     module.note, phases = "second", []
     configure = module.configure_optimizers
     module.configure_optimizers = lambda: phases.append(module.is_late) or configure()
-    fitter.fit(module, DataLoader(ROWS))
+    fitter.fit(module, DataLoader(ROWS, 25))
     assert (phases, module.rate, module.note) == ([False, True], 0.5, "second")
 
 
