@@ -32,7 +32,13 @@ from dd_lightning.learner.checks.foreign_weights import require_reachable_weight
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.checks.last_weights import Trail, Uploaded
 from dd_lightning.learner.checks.ranks import RanksAgree
-from dd_lightning.learner.checks.refits import FINISHED, SAME_MODEL, Finished, remember_weights
+from dd_lightning.learner.checks.refits import (
+    BROKEN_OFF,
+    FINISHED,
+    SAME_MODEL,
+    Finished,
+    remember_weights,
+)
 from dd_lightning.learner.checks.steps import StepWatch
 from dd_lightning.learner.checks.watch import TrainingWatch
 from dd_lightning.learner.clock.pacing import Pacing
@@ -556,7 +562,7 @@ class Learner(Pacing):
         """Set the step at which this learner begins. A second training starts its own schedule."""
         welcome = self.welcome
         self._earlier = earlier if earlier is not None and earlier.is_before(welcome) else None
-        broken_off = interrupts.JOINED.broken_off.get(self.adapter.options.identity)
+        broken_off = BROKEN_OFF.trainings.get(self.adapter.options.identity)
         is_resumed = self.has_checkpoint and not self.was_interrupted
         is_before = broken_off is not None and not is_resumed and broken_off.is_before(welcome)
         self.broken_off = broken_off if is_before else None
@@ -1013,10 +1019,10 @@ class Learner(Pacing):
         """
         identity = self.adapter.options.identity
         if self.has_finished:
-            interrupts.JOINED.broken_off.pop(identity, None)
+            BROKEN_OFF.trainings.pop(identity, None)
         elif self._has_stepped or self.broken_off:
             left = Finished(self.welcome, weakref.ref(self._bare))
-            interrupts.JOINED.broken_off[identity] = left
+            BROKEN_OFF.trainings[identity] = left
             if self.group is None:  # else the device may be stuck in a collective
                 left.was_replaced = is_replaced and self.trail.is_replaced
                 guarded(SAME_MODEL, None, left.add, self._module)

@@ -6,6 +6,7 @@ that it has just trained, and would silently replace any other (the next fold, t
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -91,6 +92,16 @@ class Finished:
 
 
 FINISHED: dict[Identity, Finished] = {}  # the last of each learner of this process
+
+
+class _BrokenOff(threading.local):
+    """Each learner's last training, if it did not finish. A new thread is a restarted learner."""
+
+    def __init__(self) -> None:
+        self.trainings: dict[Identity, Finished] = {}
+
+
+BROKEN_OFF = _BrokenOff()
 
 
 def remember_weights(identity: Identity, module: nn.Module, group: Group | None) -> None:

@@ -9,7 +9,6 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from dd_lightning.learner.checks.refits import Finished
 from dd_lightning.learner.options import Identity
 from dd_lightning.learner.state.entries import stepping
 
@@ -23,7 +22,6 @@ _STATES: weakref.WeakKeyDictionary[Optimizer, dict[str, Any]] = weakref.WeakKeyD
 class _Joined(threading.local):
     def __init__(self) -> None:
         self.learners: dict[Identity, Any] = {}
-        self.broken_off: dict[Identity, Finished] = {}  # the last training, if it did not finish
 
 
 JOINED = _Joined()  # Fabric and Hugging Face's Trainer do not tell their learner of an interrupt
