@@ -400,12 +400,15 @@ class TrainerLoops:
         """
         trainer = self._trainer
         state = RateState(trainer)
+        optimizers = list(trainer.optimizers)
         before = self.clock.by_hand.read()
         yield
-        if self.clock.by_hand.read() == before or any(state.calls_since().values()):
+        after = self.clock.by_hand.read()
+        is_new_phase = trainer.optimizers != optimizers or len(after) != len(before)
+        if after == before or is_new_phase or any(state.calls_since().values()):
             return
         scheduled = [config.scheduler.optimizer for config in trainer.lr_scheduler_configs]
-        for optimizer in trainer.optimizers:
+        for optimizer in optimizers:
             if optimizer not in scheduled:
                 vars(optimizer)[BY_METRIC] = True
         if self.is_training() and self.clock.has_missed_epoch:
