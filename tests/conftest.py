@@ -61,7 +61,9 @@ def _same_umask():
 
 @pytest.fixture(autouse=True)
 def _new_script():
-    """Each test is a script that has not asked for its data slot yet."""
+    """Each test is a script that has not trained, or asked for its data slot yet."""
+    if refits := sys.modules.get("dd_lightning.learner.checks.refits"):
+        refits.BROKEN_OFF.trainings.clear()
     if slots := sys.modules.get("dd_lightning.learner.data.slots"):
         slots._KNOWN.clear()
         slots._PROMISED.clear()

@@ -9,6 +9,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from dd_lightning.learner.checks.refits import BROKEN_OFF
+
 WAIT_S = 60.0  # on every wait of one thread for another: loose, for a busy machine
 QUIET = {
     "accelerator": "cpu",
@@ -84,6 +86,11 @@ class StartTogether(pl.Callback):
 
     def on_train_start(self, trainer, module):
         self.barrier.wait(WAIT_S)
+
+
+def as_new_process():
+    """Let this thread stand for a restarted learner, which knows nothing of the killed one."""
+    BROKEN_OFF.trainings.clear()
 
 
 def run_threads(*functions):

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.learner_link import ENDED, LearnerLink
-from tests.trainers import QUIET, WAIT_S, Regression, run_threads
+from tests.trainers import QUIET, WAIT_S, Regression, as_new_process, run_threads
 
 pytestmark = [
     pytest.mark.integration,
@@ -150,6 +150,7 @@ def lives(running, folder):
         try:
             fit(module, "1", end, folder=folder, resumes=bool(folder and life))
         except Killed:
+            as_new_process()
             wait_for(lambda: not running.core.run.members["1"].live)
         told.append((module.seen, heard(running)))
     return told

@@ -13,7 +13,7 @@ from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.donations import Assembly, StateLink
 from dd_lightning.transport.frames import Disconnected
 from tests.socket_run import run_over_sockets
-from tests.trainers import QUIET, WAIT_S, Regression, loader
+from tests.trainers import QUIET, WAIT_S, Regression, as_new_process, loader
 
 pytestmark = [
     pytest.mark.integration,
@@ -146,7 +146,7 @@ def test_a_transfer_is_disturbed_in_the_middle(stage, tmp_path, monkeypatch, who
                 try:
                     return stage.train(learner)(address)
                 except Killed:
-                    continue
+                    as_new_process()
 
         return run
 
