@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from dd_lightning.learner.checks.refits import BROKEN_OFF
+from dd_lightning.learner.checks.refits import BROKEN_OFF, FINISHED
 
 WAIT_S = 60.0  # on every wait of one thread for another: loose, for a busy machine
 QUIET = {
@@ -91,6 +91,7 @@ class StartTogether(pl.Callback):
 def as_new_process():
     """Let this thread stand for a restarted learner, which knows nothing of the killed one."""
     BROKEN_OFF.trainings.clear()
+    FINISHED.clear()
 
 
 def run_threads(*functions):

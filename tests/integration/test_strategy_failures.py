@@ -162,8 +162,8 @@ def test_a_fit_that_was_interrupted_finds_its_syncer_still_there(syncer):
 
     running = syncer(config(timeouts={"stay": WAIT_S}))
     with pytest.raises(SystemExit):
-        trainer(500, callbacks=[At(5, interrupt)]).fit(Regression(), loader())
-    trainer(12).fit(Regression(), loader())
+        trainer(500, callbacks=[At(5, interrupt)]).fit(module := Regression(), loader())
+    trainer(12).fit(module, loader())
     assert len(running.events("join")) == 2 and not running.done
 
 

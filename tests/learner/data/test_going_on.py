@@ -10,7 +10,6 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
-from dd_lightning.learner.checks.refits import FINISHED
 from dd_lightning.learner.data import fingerprint
 from dd_lightning.learner.errors import CheckpointRefused
 from dd_lightning.learner.learner import Learner
@@ -19,7 +18,7 @@ from dd_lightning.protocol.config import SyncerConfig
 from tests.memory_syncer import memory_syncers
 from tests.support.loops import ADDRESS
 from tests.support.preempted_site import wait_for_report
-from tests.trainers import QUIET, WAIT_S
+from tests.trainers import QUIET, WAIT_S, as_new_process
 
 pytestmark = [
     pytest.mark.integration,
@@ -67,7 +66,7 @@ def cycle(loader):
 
 def train(make_loader, steps, disk=None, saves_at=None, read=cycle, noise=False, **options):
     """Run one process of a script, and return its batches."""
-    FINISHED.clear()
+    as_new_process()
     torch.manual_seed(0)
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.AdamW(model.parameters())
@@ -358,7 +357,7 @@ def test_a_loop_that_counts_its_own_steps_keeps_its_rates(new_run):
     disk = {}
 
     def live(killed_at):
-        FINISHED.clear()
+        as_new_process()
         model = torch.nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters(), RATE)
         scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / last)
@@ -385,7 +384,7 @@ def test_a_loop_that_counts_its_own_steps_keeps_its_rates(new_run):
 
 def test_a_scheduler_by_epochs_follows_the_loaders_length_after_a_short_first_epoch(new_run):
     def live(killed_at):
-        FINISHED.clear()
+        as_new_process()
         model = torch.nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters(), RATE)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
@@ -505,7 +504,7 @@ class Module(pl.LightningModule):
 
 
 def fit(folder, data, steps=None, saver=(), callbacks=(), **options):
-    FINISHED.clear()
+    as_new_process()
     torch.manual_seed(0)
     saving = pl.callbacks.ModelCheckpoint(folder, save_last=True, **dict(saver))
     options |= {"enable_checkpointing": True, "callbacks": [saving, *callbacks]}

@@ -24,7 +24,7 @@ from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.messages import TakeCut
 from tests.support import loops
 from tests.support.loops import ADDRESS, LOOPS, ROWS, SAVED_AT, Net, Rows
-from tests.trainers import WAIT_S, assert_equal, run_threads, values
+from tests.trainers import WAIT_S, as_new_process, assert_equal, run_threads, values
 
 pytestmark = [
     pytest.mark.integration,
@@ -95,6 +95,7 @@ def test_a_learner_comes_back_and_the_account_is_exact(
     running, folder, made = syncer(config(fragments=1)), tmp_path if has_checkpoint else None, []
     with pytest.raises(Killed):
         LOOPS[door](Net(), Rows(0), 20, killed_at(8), folder, learner="0")
+    as_new_process()
     LOOPS[door](Net(1), Rows(0), 20, made.append, folder, learner="0", takeover=True)
     again = running.events("join")[1]
     assert again["state_from"] == ("checkpoint" if has_checkpoint else "cold")
@@ -200,6 +201,7 @@ def test_a_late_learner_has_the_learning_rate_of_its_step(syncer):
     syncer(config(fragments=1))
     with pytest.raises(Killed):
         loops.plain(Net(), Rows(0), 20, killed_at(8), learner="0")
+    as_new_process()
     optimizer, scheduler = loops.optimizer_of(model := Net())
     options = {"syncer": ADDRESS, "learner": "0", "prefix": "net"}
     with Learner(model, optimizer, scheduler=scheduler, **options) as learner:
@@ -483,6 +485,7 @@ def test_hugging_faces_trainer_evaluates_its_last_step_after_a_late_start(syncer
     syncer(config(fragments=1))
     with pytest.raises(Killed):
         loops.plain(Net(), Rows(0), 10, killed_at(8), learner="0")
+    as_new_process()
     evaluated, arguments = [], {"eval_strategy": "steps", "eval_steps": 5}
     monkeypatch.setattr(
         "transformers.Trainer.evaluate", lambda own, **_: evaluated.append(own.state.global_step)

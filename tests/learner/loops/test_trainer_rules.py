@@ -19,7 +19,7 @@ from dd_lightning.learner.cuts import cut_path
 from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.messages import TakeCut
-from tests.trainers import QUIET, WAIT_S, Regression, assert_equal, loader, values
+from tests.trainers import QUIET, WAIT_S, Regression, as_new_process, assert_equal, loader, values
 
 pytestmark = [
     pytest.mark.integration,
@@ -293,6 +293,7 @@ def test_a_learner_that_comes_back_under_max_epochs_ends_with_its_schedule(synce
     module.dies_at = 20
     with pytest.raises(ZeroDivisionError):
         trainer(max_epochs=2).fit(module, loader())
+    as_new_process()
     (again := trainer(max_epochs=2)).fit(module := Cycle(), loader())
     assert (again.global_step, module.cycle.last_epoch) == (32, 32)
     assert again.strategy.own_steps == 12
