@@ -73,6 +73,7 @@ class Rounds:
         # `Round.clock` of each fragment's last merge. A resumed run counts from its checkpoint,
         # since its learners train while the first round waits for the others.
         self.merged_at = dict.fromkeys(range(len(run.versions)), run.clock.value)
+        self.in_turn: set[int] = set()  # the fragments whose last merge was an ordinary one
         self._steps_s = (math.inf, 0.0)  # the fastest step and the head start, at the last opening
 
     # ------------------------------------------------------------------ whom a round asks
@@ -500,11 +501,13 @@ class Rounds:
         return replace(plan, floor=floor, keeping=tuple(sorted({*plan.keeping, *returned})))
 
     def _stretch(self, round_: Round) -> float:
-        """Return `Merge.stretch`. If whole rounds of the fragment fell out, as during a pass,
-        the work of all that time is one round's work."""
+        """Return `Merge.stretch`. If whole rounds of the fragment fell out, the work of all that
+        time is one round's work. So is the work since a start or a commit, after which all
+        fragments begin at once and the last has its turn up to a round late."""
         run, clock, fragment = self.run, round_.clock, round_.fragment
         passed = (clock - self.merged_at.get(fragment, clock)) / run.config.algorithm.sync_every
-        return passed if passed >= 2 * run.links.stretch else run.links.stretch
+        rounds = 2 if fragment in self.in_turn else 1
+        return passed if passed >= rounds * run.links.stretch else run.links.stretch
 
     def _take_out(self, round_: Round, held: Contribution) -> None:
         given = round_.finals if round_.finals.get(held.learner) is held else round_.contributions

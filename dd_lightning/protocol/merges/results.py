@@ -63,8 +63,10 @@ class Results:
             run.merges += 1
             self.rounds.merged_at[fragment] = round_.clock
             if round_.commits is None:
+                self.rounds.in_turn.add(fragment)
                 self._extend_line(merge, used)
             else:
+                self.rounds.in_turn.discard(fragment)
                 run.lineage.committed(merge, round_.commits)
             run.versions[fragment] = merge.version
             run.fragments.made_by[fragment] = key

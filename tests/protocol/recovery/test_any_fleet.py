@@ -112,6 +112,7 @@ ONCE_FAILED = {
     1800800731: "one of two sources is cut off before its last fragment, for longer than the wait",
     1812400017: "an install takes many steps, over a thin link that is not measured yet",
     1812600095: "the fragments of a distant syncer lose other steps on their way than the rest",
+    1799428116: "a fragment's first turn after a commit or a resume comes almost a round late",
 }
 AFTERSHOCKS_THAT_ONCE_FAILED = [87, 89, 147, 148, 219, 2067, 3024, 3121]
 AFTERSHOCKS_THAT_ONCE_FAILED += [1812300008, 1812300009, 1812300012, 1812400016, 1812500024]
