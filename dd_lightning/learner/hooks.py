@@ -486,8 +486,8 @@ class LearnerHooks(Strategy):
         if self._restored and (ramp := accumulation_ramp(trainer)):
             # Lightning forgets it in an epoch that it resumes, which then has more steps.
             trainer.accumulate_grad_batches = ramp(trainer.current_epoch)
-        if learner.broken_off:  # the hooks of the epochs that it passes may change the weights
-            learner.require_same_model()
+        if learner.refits.broken_off:  # hooks of the epochs that it passes may change the weights
+            learner.refits.require_same_model(learner.group)
         self._loops.begin()
         has_epochs = math.isfinite(trainer.num_training_batches)
         learner.adapter.passes_epochs = has_epochs and self.options.start_epoch != "run"

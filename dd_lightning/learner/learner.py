@@ -32,13 +32,7 @@ from dd_lightning.learner.checks.foreign_weights import require_reachable_weight
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.checks.last_weights import Trail, Uploaded
 from dd_lightning.learner.checks.ranks import RanksAgree
-from dd_lightning.learner.checks.refits import (
-    BROKEN_OFF,
-    FINISHED,
-    SAME_MODEL,
-    Finished,
-    remember_weights,
-)
+from dd_lightning.learner.checks.refits import Refits
 from dd_lightning.learner.checks.steps import StepWatch
 from dd_lightning.learner.checks.watch import TrainingWatch
 from dd_lightning.learner.clock.pacing import Pacing
@@ -187,9 +181,8 @@ class Learner(Pacing):
         self._has_stepped = False  # in this process
         self._block = contextlib.ExitStack()
         self._is_in_block = False
-        self._earlier: Finished | None = None  # a training of this process in the same run
-        self.broken_off: Finished | None = None  # likewise, one that did not finish
-        self._to_compare: Finished | None = None  # the later of the two
+        self.refits = Refits(self.adapter, self._module, self._bare)
+        self._has_new_optimizers = False  # that have not stepped yet
         self._step_watch = StepWatch(self._module, self._warn)
         self._hooks: list[RemovableHandle] = []
         self._observers: list[Callable[[], None]] = []
@@ -345,6 +338,7 @@ class Learner(Pacing):
         if is_same:
             return
         self._joined.copies.settle()
+        self._has_new_optimizers = True
         self._joined.use_optimizers(stepped)
         self._inner.use(self._module, stepped)
         for hook in self._hooks:
@@ -461,7 +455,7 @@ class Learner(Pacing):
             )
         target = self._module if module is None else self._named(unwrapped(module))
         load_shared(target, self._global.weights(), self.group)
-        remember_weights(self.adapter.options.identity, target, self.group)
+        self.refits.note_weights(target, self.group)
         if self._uploaded is not None and module in (None, self._bare):
             self._uploaded.run(self._uploaded.look)
 
@@ -494,21 +488,18 @@ class Learner(Pacing):
             self.start_step = int(self.restored.get("continued_at", 0))
         elif self.start_step:
             self.has_checkpoint = True
-        is_from_checkpoint = self.has_checkpoint and not self.was_interrupted
-        earlier = None if is_from_checkpoint else FINISHED.get(options.identity)
-        trains_on = earlier is not None and earlier.module() is self._bare
         joining = Joining(
             self._module,
             adapter,
             self.group,
             self.restored,
             self.max_steps,
-            wants_state=not (self.has_checkpoint or trains_on),
+            wants_state=not (self.has_checkpoint or self.refits.is_same_module),
             takeover=takeover or options.takeover or former is not None,
             optimizers=self.optimizers,
             bound=self.bound,
             start_step=self.start_step,
-            is_refit=options.identity in FINISHED or SPAWNED.have_trained,
+            is_refit=self.refits.has_finished_before or SPAWNED.have_trained,
         )
         try:
             with quiet_on_sigterm():
@@ -523,7 +514,7 @@ class Learner(Pacing):
         interrupts.forget_state(self.optimizers)
         explain_uncaught()
         Places.of(options).joined(self.welcome.run_id)
-        self._place(session, earlier)
+        self._place(session)
         self._batch_size = joining.batch_size
         name = options.identity.learner
         steps = self.first_step - self.start_step, session.steps - self.start_step
@@ -532,7 +523,7 @@ class Learner(Pacing):
         self.data.streams = RandomStreams.of_learner(
             name, is_first, steps, "rng" in self.restored, options.own_randomness, rank
         )
-        has_ended = self._earlier is None and not self.was_interrupted
+        has_ended = self.refits.earlier is None and not self.was_interrupted
         notes = self.saved_notes()
         self.data.place(session, Earlier(has_ended, self.has_checkpoint, self.restored, notes))
         if self._is_plain:
@@ -558,25 +549,20 @@ class Learner(Pacing):
             self.was_interrupted = True
         return former
 
-    def _place(self, session: Session, earlier: Finished | None) -> None:
+    def _place(self, session: Session) -> None:
         """Set the step at which this learner begins. A second training starts its own schedule."""
-        welcome = self.welcome
-        self._earlier = earlier if earlier is not None and earlier.is_before(welcome) else None
-        broken_off = BROKEN_OFF.trainings.get(self.adapter.options.identity)
-        is_resumed = self.has_checkpoint and not self.was_interrupted
-        is_before = broken_off is not None and not is_resumed and broken_off.is_before(welcome)
-        self.broken_off = broken_off if is_before else None
-        if self.broken_off and not self.was_interrupted and session.config.learners == 1:
-            self._earlier = self.broken_off  # no other learner goes on with the first schedule
-        self._to_compare = self.broken_off or (None if self.was_interrupted else self._earlier)
-        if self._earlier is not None:
+        self.refits.joined(
+            self.welcome,
+            is_resumed=self.has_checkpoint and not self.was_interrupted,
+            was_interrupted=self.was_interrupted,
+            is_alone=session.config.learners == 1,
+        )
+        if self.refits.earlier is not None:
             self.count_own_steps()
             for syncer in session.syncers:
                 syncer.start_step = 0
             if self.group is not None and not self.group.leads:
                 session.steps = int(self.restored.get("step", 0))  # type: ignore[misc]
-        else:
-            FINISHED.pop(self.adapter.options.identity, None)
         self.own_steps = int(self.restored.get("step", 0))
         self.first_step = session.steps
         if self.own_steps:
@@ -612,27 +598,17 @@ class Learner(Pacing):
 
         `start` writes them once more, since these hooks may initialize the model.
         """
-        is_new = not (self.has_checkpoint or self.was_interrupted or self._earlier)
+        is_new = not (self.has_checkpoint or self.was_interrupted or self.refits.earlier)
         has_trained = self.welcome.initialized and (self.is_late or self.welcome.clock)
         if is_new and has_trained and not self._has_loaded:
             self._before_load()
             self._joined.fetch()
 
-    def require_same_model(self) -> None:
-        """Raise CannotTakePart if an earlier training of this process has left other weights.
-
-        All ranks call it. Only the first call compares.
-        """
-        if self._to_compare is not None:
-            name = self.adapter.options.identity.learner
-            self._to_compare.require_same_model(self._module, self._bare, self.group, name)
-        self._to_compare = None
-
     def _before_load(self) -> None:
         """Find the script's copies of the model, as long as they equal it."""
         if self.group is not None:  # a validation may have left whole parameters, which FSDP frees
             reshard(self.adapter.root or self._module)
-        self.require_same_model()
+        self.refits.require_same_model(self.group)
         holders = self.adapter.companions
         if holders and not (self._has_loaded or self.has_checkpoint):
             guarded(
@@ -698,7 +674,7 @@ class Learner(Pacing):
         self._watch.begin(module, optimizers)
         if session.syncers:  # only rank 0 has any
             tensors = session.syncers[0].join.tensors
-            is_first = self._earlier is None
+            is_first = self.refits.earlier is None
             found = session.syncers[0].values.set_by_script
             training = Training(module, optimizers, tensors, algorithm, is_first, self._say, found)
             self._watch.add_checks(training)
@@ -762,11 +738,14 @@ class Learner(Pacing):
         """
         self._joined.copies.settle()
         self.check_data()
+        if self._has_new_optimizers:
+            self.refits.require_same_trial(self.trail, self.welcome, self.group)
+            self._has_new_optimizers = False
         return self._watch.before_step(closure)
 
     def check_data(self, batch: Any = None) -> None:
         """Before the first step, raise SettingError if the run refuses this learner's data."""
-        if self._earlier is None:
+        if self.refits.earlier is None:
             self.data.check(self._joined, self.group, batch)
 
     @torch.compiler.disable
@@ -828,7 +807,7 @@ class Learner(Pacing):
     def _after_step(self, session: Session) -> None:
         if session.syncers and not self.announcement.is_made:
             self._announce()
-        is_compared = session.syncers and session.config.learners != 1 and self._earlier is None
+        is_compared = session.syncers and session.config.learners != 1 and not self.refits.earlier
         for message in self.data.news(session, bool(is_compared)):
             self._say(message)
         self.horizons.after_step(self.data)
@@ -898,8 +877,7 @@ class Learner(Pacing):
         self.has_finished = True
         if self._rates is not None:
             self._rates.is_idle = self.spare_steps > 0
-        FINISHED[self.adapter.options.identity] = Finished(self.welcome, weakref.ref(self._bare))
-        remember_weights(self.adapter.options.identity, self._module, self.group)
+        self.refits.note_finish(self.welcome, self.group)
         if isinstance(session, LearnerSession):  # on rank 0
             self._uploaded = Uploaded.of(self._module)
             if self.adapter.runtime is None:  # a simulation exports the merged weights
@@ -977,9 +955,11 @@ class Learner(Pacing):
         elif error is not None:
             reason = goodbye_after(error, is_group=self.group is not None)
         elif self.has_finished:
-            remember_weights(self.adapter.options.identity, self._module, self.group)
-        if self._has_loaded:
-            self._remember_break(is_replaced=error is None)
+            self.refits.note_weights(self._module, self.group)
+        if self.has_finished:
+            self.refits.forget_break()
+        elif self._has_loaded and (self._has_stepped or self.refits.broken_off):
+            self.refits.note_break(self.welcome, self.trail, self.group is not None, error is None)
         self._watch.close()
         self.epoch_hooks.release()
         self._last_state = self.position()
@@ -1010,22 +990,6 @@ class Learner(Pacing):
             result.drop()
         if self._global is None or not self._global.goes_on:
             session.close(reason if says_goodbye else "")
-
-    def _remember_break(self, is_replaced: bool) -> None:
-        """Note the weights of a training that has not finished, for the next one to compare.
-
-        Args:
-            is_replaced: a newer learner takes its place, so the script has run since its last step.
-        """
-        identity = self.adapter.options.identity
-        if self.has_finished:
-            BROKEN_OFF.trainings.pop(identity, None)
-        elif self._has_stepped or self.broken_off:
-            left = Finished(self.welcome, weakref.ref(self._bare))
-            BROKEN_OFF.trainings[identity] = left
-            if self.group is None:  # else the device may be stuck in a collective
-                left.was_replaced = is_replaced and self.trail.is_replaced
-                guarded(SAME_MODEL, None, left.add, self._module)
 
     # ------------------------------------------------------------------ pieces
 

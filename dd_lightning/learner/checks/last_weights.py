@@ -26,12 +26,13 @@ from dd_lightning.learner.state.sample import (
 FOLLOWED = 3  # parameters, spread over the model
 MOST_STEPS = 8  # weights within so many steps' length of the trained ones count as those
 LEAST_ROUNDING = 1e-5  # relative, of weights that were swapped out and computed back
+MOST_COSINE = 0.6  # of two independent draws of a sample, in all but one case of several thousand
 
 
 class Trail(Check):
     """Follows a few elements of this rank's trained parameters from step to step.
 
-    Only `is_replaced`, `has_moved` and `on_host` wait for the device.
+    Its events do not wait for the device. Its other methods do.
     """
 
     subject = "whether the trained weights were replaced"
@@ -50,7 +51,7 @@ class Trail(Check):
         self._shapes = self._present_shapes()
         self._addresses: list[int] = []
         self._views: list[Tensor] = []
-        self._now = self._at_boundary = self._sample()
+        self._first = self._now = self._at_boundary = self._sample()
         self._step: tuple[Tensor, Tensor] | None = None  # before the last one, and after it
 
     def after_step(self) -> None:
@@ -76,6 +77,24 @@ class Trail(Check):
         before, after, trained, now = (sample.to("cpu", torch.float32) for sample in samples)
         near = MOST_STEPS * (after - before).norm() + rounding * trained.norm()
         return bool((now - trained).norm() > near)
+
+    @property
+    def is_untrained(self) -> bool:
+        """Whether the weights were replaced, and each is as at the start or is drawn anew.
+
+        That does not hold for an earlier checkpoint, a pruned model or one with a new head.
+        """
+        return self.is_replaced and bool(self.run(self._is_untrained))
+
+    def _is_untrained(self) -> bool:
+        samples = (self._first, self._now, self._sample())
+        sizes = [len(view) for view in self._views]
+        parts = (sample.to("cpu", torch.float32).split(sizes) for sample in samples)
+        return all(
+            torch.equal(now, first)
+            or (now.all() and torch.cosine_similarity(now, trained, 0) < MOST_COSINE)
+            for first, trained, now in zip(*parts, strict=True)
+        )
 
     @property
     def has_moved(self) -> bool:

@@ -408,8 +408,8 @@ class FabricStrategy:
         self._evaluations = 0
         if learner.counter is None:
             learner.join()
-            if learner.broken_off:  # as the next fold's Fabric finds it, which is no late learner
-                learner.require_same_model()
+            if learner.refits.broken_off:  # the next fold's Fabric is no late learner
+                learner.refits.require_same_model(learner.group)
             self._take_loaders()
             self._plan(learner)
             learner.start()

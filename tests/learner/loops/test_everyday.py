@@ -269,6 +269,53 @@ def test_a_new_fabric_for_the_next_fold_is_refused(is_same_module):
     learners[-1].leave()
 
 
+def two_phases(change):
+    """Train under one Fabric, change the weights, and train on with a new optimizer."""
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(3, 40), nn.LayerNorm(40), nn.Linear(40, 3))
+    strategy = FabricStrategy(package="lightning.fabric", **options("0"))
+    own = Fabric(accelerator="cpu", devices=1, strategy=strategy)
+    model, states = own.setup_module(net), []
+    with contextlib.ExitStack() as stack:
+        for phase in range(2):
+            optimizer = own.setup_optimizers(torch.optim.AdamW(net.parameters(), 1e-3))
+            stack.callback(strategy.learner.leave)
+            if phase:
+                change(net, states)
+            for row in ROWS[:60]:
+                states.append(copy.deepcopy(net.state_dict()))
+                optimizer.zero_grad()
+                own.backward((model(row["x"]) - 9).square().mean())
+                optimizer.step()
+    return len(states)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda net, states: net.load_state_dict(states[0]),
+        lambda net, _: [layer.reset_parameters() for layer in net],
+    ],
+    ids=["loaded", "drawn"],
+)
+def test_the_next_trial_under_one_fabric_is_refused(change):
+    with pytest.raises(CannotTakePart, match="a run of its own"):
+        two_phases(change)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda net, states: net.load_state_dict(states[10]),
+        lambda net, _: net[2].reset_parameters(),
+        lambda net, _: [weight.data.view(-1)[5:].zero_() for weight in net.parameters()],
+    ],
+    ids=["best checkpoint", "new head", "pruned"],
+)
+def test_a_second_phase_may_begin_with_changed_weights(change):
+    assert two_phases(change) == 120
+
+
 @pytest.mark.parametrize("running", [{"learners": 1}], indirect=True)
 def test_a_lone_learners_new_trainer_makes_all_its_steps_after_ctrl_c():
     def count(module, _):
