@@ -128,6 +128,7 @@ class Standing:
         bases: what the global version under each fragment contains.
         measured: the learner's own tokens in each fragment, at that `odometer`.
         to_hand_in: the fragments in which ordinary rounds are still to ask for its own work.
+        was_late_in: the fragments in which that work has missed a round.
         order: of the `Staged` fragments that it is sent; 0 while it gets none.
         unsent: the fragments of that order that are still to leave.
         last: the one of them that completes it, once all others have left.
@@ -141,11 +142,19 @@ class Standing:
     odometer: int = 0
     is_richer: bool = False  # than the global model, at the last review
     to_hand_in: set[int] = field(default_factory=set)
+    was_late_in: set[int] = field(default_factory=set)
     has_handed_in: bool = False
     order: int = 0
     unsent: set[int] = field(default_factory=set)
     last: int | None = None
     rests_until_s: float = -math.inf
+
+    def hand_in_again(self, fragment: int) -> None:
+        """Ask once more for own work that has missed its round."""
+        if fragment not in self.was_late_in and not self.order:
+            self.was_late_in.add(fragment)
+            self.to_hand_in.add(fragment)
+            self.has_handed_in = False
 
     @property
     def own(self) -> list[int]:

@@ -100,7 +100,7 @@ class Rounds:
             round_.others_by_s = answers_s + longest_answer_s(run, others)
         if run.links.adapts:
             round_.small = run.sizes.small
-        if holders := {member.learner for member in asked if self._holds_a_pass(member, fragment)}:
+        if holders := {member.learner for member in asked if self._is_awaited(member, fragment)}:
             round_.small = frozenset(round_.roster) - holders
         round_.grace_from_s = answers_s if answers_s > now else None
         for member in asked:
@@ -172,8 +172,11 @@ class Rounds:
             fragment, member.versions[fragment]
         )
 
-    def _holds_a_pass(self, member: Member, fragment: int) -> bool:
-        """Whether the learner has over a round's steps on top of a commit."""
+    def _is_awaited(self, member: Member, fragment: int) -> bool:
+        """Whether a round waits for the learner: it has over a round's steps on top of a commit, or
+        this is the last chance for the work of its outage, and its link is not thin."""
+        if member.apart is not None and fragment in member.apart.was_late_in:
+            return not self.run.links.part(member).takes_turns
         is_on_commit = self.run.lineage.is_commit(fragment, member.versions[fragment])
         steps = member.unmerged_steps(fragment) if is_on_commit else 0
         return steps > self.run.config.algorithm.sync_every
@@ -246,6 +249,8 @@ class Rounds:
                 continue
             if asked.back_by_s < math.inf and not member.join.continues:
                 self.strike(round_, member.learner, now)  # a new process has no rest to send
+            elif member.apart and member.learner not in round_.bits:
+                self.strike(round_, member.learner, now)  # `_may_enter` would leave its answer out
             else:
                 asked.generation, asked.sent_s, asked.back_by_s = member.generation, now, math.inf
                 is_late = participation.has_late_work(self.run, member, round_.fragment)
@@ -438,6 +443,8 @@ class Rounds:
             run.grace.spent.add(now - round_.quorum_s)
         self._remember(round_, dict(round_.unanswered), now)
         for learner in round_.unanswered:
+            if standing := run.members[learner].apart:
+                standing.hand_in_again(round_.fragment)
             run.members[learner].lateness.miss()
             run.links.was_late(run.members[learner], 0.0, now)
             self.say_closed(run.members[learner], round_.fragment, round_.key)

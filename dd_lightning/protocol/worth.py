@@ -205,5 +205,7 @@ def _goes_with(
     merges = max(number for _, number in other.versions) - max(n for _, n in standing.versions)
     if abs(apart) > most and not (own > 2 * abs(apart) and abs(merges) > 1):
         return False
-    lacking = apart + _unmerged(run, *best) - own
+    # A speed is measured over a few steps, and may have been another in the outage.
+    as_quick = max(own_steps(run, *model)) * run.sizes.run_steps_in_one_of(best[0])
+    lacking = apart + _unmerged(run, *best) - max(own, as_quick)
     return lacking <= max(most, MOST_MISSED_SHARE * _unmerged(run, *best))

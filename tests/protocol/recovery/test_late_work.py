@@ -89,3 +89,31 @@ def test_thin_links_lose_nothing_if_all_sites_were_cut_off_together(links):
         churn.cut_link(site, 100)
     without_fault = Churn(links, steps=300).run().syncer.worth
     assert min(churn.run().check().syncer.worth) >= min(without_fault)
+
+
+@pytest.mark.parametrize("fragment", [0, 1])
+def test_an_upload_that_misses_its_round_is_asked_for_again(fragment):
+    fleet = cut_off(10, 10)
+    fleet.advance(8 * SYNC_EVERY)
+    bring_back(fleet, "1", MOMENTS["in a merge"])
+    while fragment not in fleet.core.run.book.open:
+        fleet.advance(0.005)
+    fleet.specs["1"].transfer = 2.5
+    fleet.advance(2)
+    fleet.specs["1"].transfer = 0.0
+    assert merged_soon(fleet, "1", 8 * SYNC_EVERY) == {0, 1}
+    assert any(one["verdict"] == "late" for one in fleet.events("contribution"))
+
+
+def test_a_round_of_its_old_connection_takes_no_upload_that_cannot_be_merged():
+    specs = [Spec(steps=1000, step_s=0.1, latency=0.001)] * 2
+    fleet = LinkFleet(specs, algorithm={"fragments": 2, "sync_every": SYNC_EVERY, "quorum": 2})
+    fleet.advance(1.5)
+    fleet.cut("1", math.inf, silent=True)
+    fleet.advance(3.5)
+    fleet.current["1"].session = ""
+    fleet.current["1"].link.disconnected()
+    bring_back(fleet, "1", lambda run: run.book.open)
+    fleet.advance(3)
+    first = next(one for one in fleet.events("contribution") if one["generation"] == 2)
+    assert first["verdict"] == "accepted" and first["steps"] >= 35

@@ -178,3 +178,14 @@ def test_a_poorer_survivor_does_not_repeat_the_schedule_while_the_others_are_awa
         run.sleep(site, 600)
     run.run().check()
     assert max(theta @ run.sites[0].own.sign() for theta in run.syncer.theta) <= 300 * 1000
+
+
+@pytest.mark.parametrize("last_steps_s", [(1.5, 1.1), (1.0, 0.6)])
+def test_a_site_is_taken_by_its_steps_if_the_speeds_change_at_the_end_of_the_outage(last_steps_s):
+    churn = Churn([GOOD, GOOD], steps=600).run(20)
+    churn.restart_syncer(0, 300)
+    churn.sites[1].spec.step_s = 1.1
+    churn.run(305)
+    for site, seconds in enumerate(last_steps_s):
+        churn.sites[site].spec.step_s = seconds
+    assert taken(churn.run(400)) == ("1000", "1001")
