@@ -183,17 +183,17 @@ class Refits:
             reshard(module)
         guarded(SAME_MODEL, None, FINISHED[self._identity].add, module)
 
-    def note_break(self, welcome: Welcome, trail: Trail, is_group: bool, is_late: bool) -> None:
+    def note_break(self, welcome: Welcome, trail: Trail, is_group: bool, has_run_on: bool) -> None:
         """Record the weights of a training that has not finished.
 
         Args:
-            is_late: the script has run on since the last step, and may have replaced them.
+            has_run_on: the script has run on since the last step, and may have replaced them.
         """
         left = BROKEN_OFF.trainings[self._identity] = Finished(welcome, weakref.ref(self._bare))
         if is_group:  # the device may be stuck in a collective, so nothing is read now
             left.trail = trail
         else:
-            left.was_replaced = is_late and trail.is_replaced
+            left.was_replaced = has_run_on and trail.is_replaced
             guarded(SAME_MODEL, None, left.add, self._module)
 
     def forget_break(self) -> None:
