@@ -23,6 +23,7 @@ from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import MOST_SKIPPED, MOST_WITHOUT_STEP, TrainerAdapter
+from dd_lightning.learner.clock.milestones import with_plain_counts
 from dd_lightning.learner.clock.schedulers import has_negative_length
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.cuts import CutRecorder, ShardFiles
@@ -502,8 +503,8 @@ class LearnerHooks(Strategy):
                 learner._warn(NEGATIVE_LENGTH.format(name=type(config.scheduler).__name__))
         if learner.session.finish_reason and not self._loops.clock.is_over:  # type: ignore[union-attr]
             self._loops.end()
-        elif self._loops.clock.misses_an_epoch and learner.has_checkpoint:
-            self._start()  # so that the epochs which it passes through see the global weights
+        elif learner.has_checkpoint and self._loops.clock.begins_idly:
+            self._start()  # so that the hooks on its way see the global weights
             learner.epoch_hooks.hold()
         elif self._loops.clock.misses_an_epoch:
             self._loops.refuse_pruning()
@@ -760,6 +761,8 @@ class LearnerHooks(Strategy):
         """Lightning's, with what this learner needs to go on in its run."""
         if self._savers is not None and self._trainer.interrupted:  # as in `_hold_savers`
             return
+        others = checkpoint.keys() - {"state_dict", "optimizer_states"}
+        checkpoint.update({key: with_plain_counts(checkpoint[key]) for key in others})
         is_search = Path(filepath).name.startswith(OF_TUNER)
         session = None if is_search else self._session
         state = None if session is None else session.state()

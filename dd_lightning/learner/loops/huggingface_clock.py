@@ -10,9 +10,10 @@ from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor
-from transformers import EarlyStoppingCallback, TrainerControl
+from transformers import EarlyStoppingCallback, TrainerCallback, TrainerControl
 
 from dd_lightning.learner.clock.landing import NEAR, landing, with_tens
+from dd_lightning.learner.clock.milestones import Milestones
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.loops.trainer_idle import is_ours
@@ -107,13 +108,33 @@ class StateClock:
             intervals = [*with_tens(step), *((step, int(steps or 0)) for steps in every)]
             lag = landing(max(0, lag), intervals)
             lag -= lag % 2  # so a script that alternates keeps its turns
-        elif not self._is_placed and self._misses_an_epoch(state.global_step + lag):
+        step = state.global_step + lag
+        may_have_milestones = lag > 0 and bool(self._step_callbacks)
+        if not self._is_placed and (may_have_milestones or self._misses_an_epoch(step)):
             self._learner.start()
             if not goes_back:
                 self._learner.hold_weights()
+            self._pass_milestones(step)
         self._is_placed = True
-        self._go_to(state.global_step + lag)
+        self._go_to(step)
         self._learner.epoch_hooks.undo()
+
+    @property
+    def _step_callbacks(self) -> list[Any]:
+        """The script's callbacks that hear of a step's beginning."""
+        callbacks = filter(_is_taken_back, self._trainer.callback_handler.callbacks)
+        plain = TrainerCallback.on_step_begin
+        return [own for own in callbacks if type(own).on_step_begin is not plain]
+
+    def _pass_milestones(self, step: int) -> None:
+        """Tell them of the steps before this one at which they change the script's course."""
+        state = self._state
+        milestones = Milestones()
+        while (missed := state.global_step + milestones.steps_before(state.global_step)) < step:
+            self._go_to(int(missed))
+            with milestones.idle_step(state, "global_step"):
+                self._tell(self._step_callbacks, "on_step_begin")
+            self._move(1)
 
     def _misses_an_epoch(self, step: int) -> bool:
         return bool(self._steps) and self._epoch < step // self._steps
@@ -162,12 +183,13 @@ class StateClock:
 
     def _call(self, event: str) -> None:
         """Call the script's callbacks. What they ask for, such as a save, is not done."""
-        handler = self._trainer.callback_handler
-        callbacks = [callback for callback in handler.callbacks if not is_ours(callback)]
-        handler = copy_with(handler, callbacks=callbacks)
+        callbacks = self._trainer.callback_handler.callbacks
         with self._learner.epoch_hooks.watching():
-            arguments = self._trainer.args, self._state, TrainerControl()
-            type(handler).call_event(handler, event, *arguments)
+            self._tell([callback for callback in callbacks if not is_ours(callback)], event)
+
+    def _tell(self, callbacks: list[Any], event: str) -> None:
+        handler = copy_with(self._trainer.callback_handler, callbacks=callbacks)
+        type(handler).call_event(handler, event, self._trainer.args, self._state, TrainerControl())
 
     def _move(self, steps: int) -> None:
         """Move `global_step`, so that the Trainer's means stay those of the steps that it makes."""

@@ -8,12 +8,14 @@ Where that leaves it far behind, the batch is *idle*: its hooks run, and the opt
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dd_lightning.learner.clock.landing import NEAR, Period, landing, with_tens
+from dd_lightning.learner.clock.milestones import Milestones
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loops.trainer_rates import RatesByHand
 from dd_lightning.learner.loops.trainer_return import RateState
@@ -84,6 +86,7 @@ class TrainerClock:
         is_ahead = shown is None and learner.saved_position() > self.step
         self.scheduled_until = learner.saved_position() if is_ahead else 0
         self.by_hand = RatesByHand(trainer, bool(learner.saved_notes().get(BY_HAND)))
+        self._milestones = Milestones()
         self._before_skip: BeforeSkip | None = None  # of the present step, if rates were set
         self._made: int | None = None  # the position of a step whose last hooks are running
         learner.loop_notes = self._notes
@@ -139,6 +142,11 @@ class TrainerClock:
         """Whether the run is beyond the present epoch."""
         return self.lag >= self._steps_in_epoch()
 
+    @property
+    def begins_idly(self) -> bool:
+        """Whether hooks are to run for epochs or steps that the run has already trained."""
+        return self.misses_an_epoch or self._plan().is_idle
+
     def length(self) -> int | None:
         """Return the position at which the Trainer's epochs end, or None if that is unknown."""
         trainer = self._trainer
@@ -170,6 +178,18 @@ class TrainerClock:
             return int(self._trainer.accumulate_grad_batches)
         return max(1, round(self._per_step("batches")))
 
+    @property
+    def _calls(self) -> int:
+        """By how much a step raises `global_step`."""
+        return max(1, round(self._per_step("calls")))
+
+    @property
+    def _made_steps(self) -> Any:
+        """Lightning's record, of which `global_step` is the total."""
+        if self._is_automatic:
+            return self._loop.automatic_optimization.optim_progress.optimizer.step
+        return self._loop.manual_optimization.optim_step_progress
+
     def _per_step(self, what: Any) -> float:
         return self._seen[what] / self._seen["steps"] if self._seen["steps"] else 1.0
 
@@ -181,6 +201,24 @@ class TrainerClock:
     # ------------------------------------------------------------------ skipping
 
     def _plan(self) -> Plan:
+        plan = self._plan_by_lag()
+        if not self._seeks_milestones:
+            return plan
+        most = self._milestones.steps_before(self._trainer.global_step, self._calls)
+        return Plan(int(most), is_idle=True) if most < plan.skipped else plan
+
+    @property
+    def _seeks_milestones(self) -> bool:
+        goes_straight = self._learner.adapter.options.start_epoch == "run"
+        return not (self._has_trained or self.is_over or goes_straight)
+
+    def idle_step(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context of an idle batch, in which a late learner finds its milestones."""
+        if not self._seeks_milestones:
+            return contextlib.nullcontext()
+        return self._milestones.idle_step(self._made_steps.total, "completed", self._calls)
+
+    def _plan_by_lag(self) -> Plan:
         lag = math.inf if self.is_over else self.lag
         if lag <= 0:
             return Plan(0)
@@ -240,7 +278,7 @@ class TrainerClock:
     def _landing(self, lag: int, batches: int, may_train: bool = True) -> int:
         trainer = self._trainer
         step = trainer.global_step
-        calls = max(1, round(self._per_step("calls")))
+        calls = self._calls
         size = self._batches_per_step
         savers = (
             getattr(saver, "_every_n_train_steps", 0) for saver in trainer.checkpoint_callbacks
@@ -342,10 +380,7 @@ class TrainerClock:
         loop = self._loop
         self.has_moved |= bool(steps or batches)
         loop._batches_that_stepped += logged
-        made = loop.automatic_optimization.optim_progress.optimizer.step
-        if not self._is_automatic:
-            made = loop.manual_optimization.optim_step_progress
-        for progress, amount in ((made, steps), (loop.batch_progress, batches)):
+        for progress, amount in ((self._made_steps, steps), (loop.batch_progress, batches)):
             for tracker in (progress.total, progress.current):
                 for name in vars(tracker):
                     vars(tracker)[name] += amount
@@ -354,7 +389,7 @@ class TrainerClock:
 
     def after_batch(self) -> None:
         """If the batch has ended a step, count it, or take it back if the run has not moved on."""
-        calls = self._trainer.global_step - self._before[0]
+        calls = int(self._trainer.global_step) - self._before[0]
         has_stepped = self._learner.own_steps > self._before[1] or self.has_stepped_idly
         if not self._open or not (has_stepped or calls):
             return
@@ -414,5 +449,6 @@ class TrainerClock:
         self._logged_until = max(self._logged_until, self.step)
         self.step = self._dropped = self.scheduled_until = 0
         self.by_hand = RatesByHand(self._trainer, were_set=False)
+        self._milestones = Milestones()
         self._has_trained = False
         self.has_moved = True

@@ -370,6 +370,7 @@ class HuggingFace:
         class Notes(transformers.TrainerCallback):
             def __init__(self):
                 self.halvings = 0
+                self.has_switched = False
 
             def on_epoch_begin(self, arguments, state, control, **parts):
                 script.events.append(round(state.epoch or 0))
@@ -385,7 +386,8 @@ class HuggingFace:
 
             def on_step_begin(self, arguments, state, control, **parts):
                 self.seen = [state.global_step, state.epoch, self.halvings, first.requires_grad]
-                self.seen += [model.beta.item(), first.mean().item() > 50]
+                self.has_switched |= state.global_step == 10
+                self.seen += [model.beta.item(), first.mean().item() > 50, self.has_switched]
 
             def on_optimizer_step(self, *arguments, optimizer, **parts):
                 script.rates.append([*self.seen, optimizer.param_groups[0]["lr"]])

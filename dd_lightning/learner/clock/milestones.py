@@ -1,0 +1,112 @@
+"""Finds the steps at which a script changes its course, so that a late learner skips none of them.
+
+A *milestone* is a step at which a test such as `global_step == 500` or `global_step < 500` changes
+its outcome. A learner finds them in a step that trains nothing: there its Trainer's count is an
+integer that notes what it is compared with. It looks again after each milestone, since another
+branch of the script may have other tests.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import operator
+from collections.abc import Callable, Iterator
+from numbers import Real
+from typing import Any, Self
+
+from torch.utils._pytree import tree_iter, tree_map_only
+
+MOST_LOOKS = 8  # a test such as `global_step >= self.next_log` has a new milestone at each look
+
+
+class Milestones:
+    """The milestones ahead of one Trainer, as counts at the beginning of a step."""
+
+    def __init__(self) -> None:
+        self._counts: set[int] = set()
+        self._is_look_due = True
+        self._looks = 0
+        self.origin: int | None = None  # the count with which the watched step has begun
+
+    def steps_before(self, count: int, size: int = 1) -> float:
+        """Return how many steps may be skipped from this count on, if each raises it by `size`."""
+        ahead = ((own - count) // size for own in self._counts if own >= count)
+        return 0 if self._is_look_due else min(ahead, default=math.inf)
+
+    def is_at(self, count: int, size: int = 1) -> bool:
+        """Return whether the step that begins with this count is a milestone."""
+        return any(count <= own < count + size for own in self._counts)
+
+    @contextlib.contextmanager
+    def idle_step(self, owner: Any, name: str, size: int = 1) -> Iterator[None]:
+        """Wrap the hooks of a step that trains nothing. The count is this attribute of `owner`.
+
+        A milestone itself is not watched, since scripts tend to store its number.
+        """
+        count = getattr(owner, name)
+        if self.is_at(count, size):
+            self._is_look_due = self._looks < MOST_LOOKS
+        elif self._is_look_due:
+            self._is_look_due = False
+            self._looks += 1
+            self.origin = count
+            setattr(owner, name, WatchedCount(count, self))
+        try:
+            yield
+        finally:
+            self.origin = None
+            self._counts = {own for own in self._counts if own >= count + size}
+            setattr(owner, name, int(getattr(owner, name)))
+
+    def note(self, count: int, bound: float) -> None:
+        """Note the steps on both sides of a number with which this count was compared."""
+        if self.origin is not None and count < bound < math.inf:
+            near = range(math.ceil(bound) - 1, math.floor(bound) + 2)
+            self._counts.update(self.origin + own - count for own in near)
+
+
+def _noting(compare: Callable[[Any, Any], Any]) -> Callable[[WatchedCount, Any], Any]:
+    def method(self: WatchedCount, other: Any) -> Any:
+        if isinstance(other, Real) and not isinstance(other, WatchedCount):
+            self.milestones.note(int(self), float(other))
+        return compare(int(self), other)
+
+    return method
+
+
+class WatchedCount(int):
+    """A count that tells its milestones of comparisons, also after a sum or a difference."""
+
+    milestones: Milestones
+
+    def __new__(cls, count: int, milestones: Milestones) -> Self:
+        self = super().__new__(cls, count)
+        self.milestones = milestones
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return int, (int(self),)
+
+    def __add__(self, other: Any) -> Any:
+        total = int(self) + other
+        is_watched = type(other) is int and self.milestones.origin is not None
+        return WatchedCount(total, self.milestones) if is_watched else total
+
+    def __sub__(self, other: Any) -> Any:
+        return self + -other if type(other) is int else int(self) - other
+
+    __radd__ = __add__
+    __hash__ = int.__hash__
+    __eq__ = _noting(operator.eq)
+    __ne__ = _noting(operator.ne)
+    __lt__ = _noting(operator.lt)
+    __le__ = _noting(operator.le)
+    __gt__ = _noting(operator.gt)
+    __ge__ = _noting(operator.ge)
+
+
+def with_plain_counts(value: Any) -> Any:
+    """Return a checkpoint's entry without watched counts, which `weights_only` would not load."""
+    has_any = any(isinstance(leaf, WatchedCount) for leaf in tree_iter(value))
+    return tree_map_only(WatchedCount, int, value) if has_any else value
