@@ -11,6 +11,7 @@ import os
 import re
 import secrets
 import shutil
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO
@@ -203,10 +204,16 @@ def _wait_for_turn(lock: IO[str], path: Path, timeout_s: float) -> None:
         )
 
 
-def remove_partials(path: Path) -> None:
-    """Remove what killed writers of `path` have left. Nobody else may be writing it now."""
+def remove_partials(path: Path, untouched_s: float = 0.0) -> None:
+    """Remove what killed writers of `path` have left.
+
+    Args:
+        untouched_s: keep what has changed within this time. Without it, nobody may be writing now.
+    """
     for left in path.parent.glob(f"{glob.escape(path.name)}.{'[0-9a-f]' * 8}{PARTIAL}"):
-        _remove(left)
+        with contextlib.suppress(FileNotFoundError):
+            if not untouched_s or time.time() - left.lstat().st_mtime > untouched_s:
+                _remove(left)
 
 
 def sync_folder(folder: str | os.PathLike[str]) -> None:

@@ -67,6 +67,7 @@ from dd_lightning.learner.process.stopping import (
     goodbye_after,
     quiet_on_sigterm,
 )
+from dd_lightning.learner.process.whole_saves import make_saves_whole
 from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.shards import is_sharded, reshard
 from dd_lightning.learner.state.entries import stepping
@@ -513,6 +514,7 @@ class Learner(Pacing):
         interrupts.JOINED.learners[options.identity] = self
         interrupts.forget_state(self.optimizers)
         explain_uncaught()
+        make_saves_whole()
         Places.of(options).joined(self.welcome.run_id)
         self._place(session)
         self._batch_size = joining.batch_size
