@@ -34,6 +34,7 @@ class _Copy:
         self._own = [weakref.ref(tensor) for tensor in own]
         self._source = list(source)
         self._trained = [at for at, tensor in enumerate(source) if tensor.requires_grad][-3:]
+        self._are_equal = list(map(_are_equal, own, source))
         self.first = self.samples()
 
     def samples(self) -> list[Tensor]:
@@ -44,9 +45,13 @@ class _Copy:
     def has_moved(self) -> bool:
         return not all(map(torch.equal, self.samples(), self.first))
 
-    def take_weights(self) -> None:
-        for reference, source in zip(self._own, self._source, strict=True):
-            if (tensor := reference()) is not None and _part(tensor).shape == _part(source).shape:
+    def take_weights(self, is_average: bool) -> None:
+        """A fixed reference keeps the buffers in which it has differed from the model."""
+        for reference, source, was_equal in zip(
+            self._own, self._source, self._are_equal, strict=True
+        ):
+            tensor = reference() if was_equal or is_average else None
+            if tensor is not None and _part(tensor).shape == _part(source).shape:
                 _part(tensor).copy_(_part(source))
 
 
@@ -73,17 +78,18 @@ class Copies:
             for tensors in _lists_of(module)
             if any(tensor.requires_grad and id(tensor) in shared for tensor in tensors)
         ]
-        seen: set[int] = set()
+        seen: dict[int, int] = {}  # the least depth at which each object was looked into
 
         def visit(thing: Any, depth: int) -> None:
-            if id(thing) in seen or depth > DEPTH:
+            if seen.get(id(thing), DEPTH + 1) <= depth:
                 return
-            seen.add(id(thing))
+            seen[id(thing)] = depth
             own = _tensors_of(thing)
             if own and not any(id(tensor) in shared for tensor in own):
-                source = next((other for other in sources if _are_equal(own, other)), None)
+                source = next((other for other in sources if _is_copy(own, other)), None)
                 if source is not None:
                     self._found.append(_Copy(own, source))
+                    seen[id(thing)] = 0
                     return
             for inner in _contents(thing, is_holder=not depth):
                 visit(inner, depth + 1)
@@ -96,7 +102,7 @@ class Copies:
         self._watched = [] if are_first_weights else list(self._found)
         self._looks = 0
         for copy in self._found if are_first_weights else ():
-            copy.take_weights()
+            copy.take_weights(is_average=False)
             copy.first = copy.samples()
         self.look()
 
@@ -105,7 +111,7 @@ class Copies:
         self._looks += 1
         if self._looks <= EVERY or not self._looks % EVERY:
             for copy in [copy for copy in self._watched if copy.has_moved]:
-                copy.take_weights()
+                copy.take_weights(is_average=True)
                 self._watched.remove(copy)
 
 
@@ -150,10 +156,16 @@ def _contents(thing: Any, is_holder: bool) -> Iterable[Any]:
     return attributes.values() if is_holder or is_of_script else ()
 
 
-def _are_equal(ours: Sequence[Tensor], theirs: Sequence[Tensor]) -> bool:
-    """An average of equal weights may differ from them by its rounding."""
-    pairs = (tuple(map(_part, pair)) for pair in zip(ours, theirs, strict=True))
+def _is_copy(ours: Sequence[Tensor], theirs: Sequence[Tensor]) -> bool:
+    """A copy's buffers may have the statistics of an idle batch, which the model has dropped."""
     return len(ours) == len(theirs) and all(
-        own.shape == its.shape and torch.allclose(copied_sample(own), copied_sample(its).to(own))
-        for own, its in pairs
+        _part(own).shape == _part(its).shape
+        and (not isinstance(its, nn.Parameter) or _are_equal(own, its))
+        for own, its in zip(ours, theirs, strict=True)
     )
+
+
+def _are_equal(own: Tensor, source: Tensor) -> bool:
+    """A copy may have another dtype or device, and an average of equal weights its rounding."""
+    expected = copied_sample(_part(source)).to(own.device, own.real.dtype).float()
+    return torch.allclose(copied_sample(_part(own)), expected)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 from pathlib import Path
 
 import pytest
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.data.sharding import DataSlot
@@ -145,6 +146,48 @@ def test_a_late_learner_has_the_first_ones_reference_and_averages_of_trained_wei
     trained = (late.head.weight - built.head.weight).norm()
     for average in (late.average[0].weight, late.shadow["head.weight"]):
         assert (average - built.head.weight).norm() > trained / 3
+
+
+@pytest.mark.parametrize("kind", ["Lightning's", torch.float32, torch.float64], ids=str)
+def test_a_late_learners_average_with_batch_norm_is_of_trained_weights(play, kind):
+    class Averages(habits.Habit):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            self.backbone.append(torch.nn.BatchNorm1d(8))
+
+        def make_callbacks(self, folder):
+            return [EMAWeightAveraging(decay=0.999)] if kind == "Lightning's" else []
+
+        def on_train_start(self):
+            self.average = [] if self.extras else [copy.deepcopy(self.backbone).to(kind)]
+
+        def on_train_batch_end(self, *arguments):
+            for average in self.average:
+                for name, own in average.state_dict().items():
+                    own.copy_(0.999 * own + 0.001 * self.backbone.state_dict()[name])
+            super().on_train_batch_end(*arguments)
+
+        def on_train_epoch_end(self):
+            self.trained = self.backbone[0].weight.detach().clone()
+
+    late, built = last_training(play(Averages, Events(late_by=40)), 1), Averages()
+    (average,) = late.average or [late.backbone]  # the callback leaves its average in the module
+    first = built.backbone[0].weight
+    assert (average[0].weight - first).norm() > (late.trained - first).norm() / 3
+
+
+def test_a_fixed_reference_keeps_statistics_of_its_own(play):
+    class Calibrates(habits.Habit):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            self.backbone.append(torch.nn.BatchNorm1d(8))
+            self.reference = [copy.deepcopy(self.backbone)]
+            self.reference[0][-1].running_mean.fill_(7)
+
+    run = play(Calibrates, Events(late_by=40))
+    built = Calibrates().reference[0].state_dict()
+    for learner in (0, 1):
+        torch.testing.assert_close(last_training(run, learner).reference[0].state_dict(), built)
 
 
 @pytest.mark.parametrize("event", ["resumed", "rolled back", "after the end"])
