@@ -374,6 +374,9 @@ class Learner(Pacing):
             loader, options, self.slot, divides=not is_whole, beside=self.data.prepared
         )
         self.take(loader)
+        if options.data == "auto":
+            retake = functools.partial(self.data.measure, loader, self.group)
+            self._whole_epochs.wait_for_use(loader, lambda: self.optimizers, retake)
         return loader
 
     def take(self, loader: Any) -> None:
@@ -1025,6 +1028,9 @@ class Learner(Pacing):
     def _steps_of_a_pass(self) -> int:
         is_moved = self.skipped_steps or self.data.has_drawn_before
         return self.data_position.steps_of_a_pass() if is_moved else 0
+
+    def _steps_into_pass(self) -> int:
+        return self.data_position.steps_into_pass()
 
     @property
     def trail(self) -> Trail:

@@ -2,7 +2,7 @@
 
 The versions of the state: 1 has a fixed `start_step` and no `first_step`, 2 no kept work in a
 distributed checkpoint, 3 no `peak_rate`, 4 no `continued_at`, 5 no place in a pass, and 6 no
-hands of dealt data.
+hands of dealt data, and no steps that a restart may repeat.
 """
 
 from __future__ import annotations
@@ -30,6 +30,10 @@ def migrate_learner_state(stored: Mapping[str, Any]) -> dict[str, Any]:
     notes = json.loads(state.get("schedules") or "{}")
     if "loader" in notes:
         notes["loader"] = {key: value for key, value in notes["loader"].items() if key in OF_LOADER}
+        length, size = (notes["loader"].get(key) for key in ("length", "batches_per_step"))
+        if length and size and (batches := state.get("data_position", 0) % length):
+            saved_at = state.get("step", 0) + state.get("start_step", 0)
+            notes["overtime"] = [[saved_at, -(-batches // size)]]
         state["schedules"] = json.dumps(notes)
     if state["version"] == 6:
         return state

@@ -7,8 +7,8 @@ Take a learner of half the speed that joins at step 100 of 500. Its `first_step`
 position 500 with 200 `own_steps`, and so has 300 `skipped_steps`. If its loop counts to 500 by
 itself, those are also its `spare_steps`, which it may make idly after the run's end.
 
-`Learner` sets the attributes as it joins, steps and leaves, and overrides `_notes` and
-`_steps_of_a_pass`.
+`Learner` sets the attributes as it joins, steps and leaves, and overrides `_notes`,
+`_steps_of_a_pass` and `_steps_into_pass`.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from dd_lightning.learner.announcement import log_remark
 from dd_lightning.learner.checks.base import warn
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.clock.given_options import compare_options
+from dd_lightning.learner.clock.overtime import OVERTIME, Overtime
 from dd_lightning.learner.clock.rates import StepRates
 from dd_lightning.learner.clock.schedulers import WatchedSchedule
 from dd_lightning.learner.clock.schedules import Schedules
@@ -73,6 +74,7 @@ class Pacing:
         # Optimizer options as the script gave them, to see if a checkpoint has undone a change.
         self._given: dict[str, list[float]] = {}
         self._copies = Copies()
+        self._overtime = Overtime()
         self._idle_steps = 0  # that the loop has made after the run's end
 
     def count_own_steps(self) -> None:
@@ -156,6 +158,8 @@ class Pacing:
         self._rates = StepRates(optimizers, self._make_schedules(optimizers), self._counts)
         self._rates.peak = float(self.restored.get("peak_rate", 0.0))
         self._given = self.saved_notes().get("given", {})
+        if self._may_repeat_steps and not self.was_interrupted:
+            self._overtime = Overtime(self.saved_notes().get(OVERTIME, ()))
         if self.adapter.options.settings is None:  # a task's changed settings always win
             self._rates.before_first_step = self._compare_options
         self._rates.schedules.follow(*self._counts())
@@ -240,6 +244,8 @@ class Pacing:
         position = self._joined.steps - 1 if self.has_finished else self._joined.steps
         if self.shown_position is not None and not self.has_finished:
             position = self.shown_position()
+        if self._rates is not None:
+            position = self._overtime.position(position, self._rates.schedules.all)
         return self.own_steps + self._idle_steps, position
 
     def _reset_after_reload(self) -> None:
@@ -271,7 +277,16 @@ class Pacing:
 
     def _notes(self) -> dict[str, Any]:
         """Return the plain values that a checkpoint keeps beside the schedulers' state."""
-        return {"given": self._given}
+        notes: dict[str, Any] = {"given": self._given}
+        restarts = list(self._overtime.restarts)
+        if self._may_repeat_steps and self.session and (steps := self._steps_into_pass()):
+            restarts.append([self.session.steps, steps])
+        return notes | ({OVERTIME: restarts} if restarts else {})
+
+    @property
+    def _may_repeat_steps(self) -> bool:
+        """Whether this is a script's own loop, which the run's clock does not end."""
+        return self.bound != BY_STEPS and not self.adapter.draws_batches
 
     def saved_notes(self) -> dict[str, Any]:
         """Return the notes of the checkpoint from which this learner goes on."""
@@ -280,6 +295,10 @@ class Pacing:
 
     def _steps_of_a_pass(self) -> int:
         """Return the optimizer steps in one pass over a restarted learner's data, or 0."""
+        return 0
+
+    def _steps_into_pass(self) -> int:
+        """Return the optimizer steps of the present pass, unless that is over."""
         return 0
 
     @property

@@ -331,6 +331,14 @@ class WatchedSchedule(Schedule):
         periods = (position - habit.shift - habit.called_at) // habit.period
         return max(0, habit.calls + periods * habit.size)
 
+    def position_of(self, count: int) -> int:
+        """Return the first position with this `target`, or 0 if the loop's habit is unknown."""
+        habit = self._habit
+        if habit.period is None or self.obstacle:
+            return 0
+        periods = math.ceil((count - habit.calls) / habit.size)
+        return habit.shift + habit.called_at + periods * habit.period
+
     @property
     def last(self) -> float:
         """The highest step count to which the scheduler may be moved."""

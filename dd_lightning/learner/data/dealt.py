@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -94,6 +94,9 @@ class DealtLoader(Dealt):
         learners: among how many an epoch is divided.
         beside: the loaders that a script's own loop has prepared, of which some may be for
             validation. This one is added.
+
+    Attributes:
+        before_use: is called whenever the loader's length or its batches are asked for.
     """
 
     def __init__(
@@ -106,6 +109,7 @@ class DealtLoader(Dealt):
         self._beside = [] if beside is None else beside
         self._beside.append(self)
         self._has_validated = False
+        self.before_use: Callable[[], None] = lambda: None
 
     @property
     def is_for_training(self) -> bool:
@@ -130,6 +134,7 @@ class DealtLoader(Dealt):
         return max(1, keys // self.step) * self.step
 
     def length(self, whole: int) -> int:
+        self.before_use()
         # A validation reads the whole loader, and may divide its sums by this length.
         is_validating = self._has_validated and not torch.is_grad_enabled()
         is_dealt = self.is_for_training and not is_validating
@@ -163,6 +168,7 @@ class DealtLoader(Dealt):
         return self.order.keys(number, range(before + places.start, before + places.stop))
 
     def batches(self, loader: Any, begin: Begin) -> Iterator[Any]:
+        self.before_use()
         self._has_validated = not torch.is_grad_enabled()
         return super().batches(loader, begin)
 

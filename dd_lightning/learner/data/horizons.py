@@ -14,8 +14,9 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
+from dd_lightning.learner.data.dealt import DealtLoader
 from dd_lightning.learner.data.learner_data import LearnerData
-from dd_lightning.learner.data.watched import has_indices
+from dd_lightning.learner.data.watched import has_indices, reading_of
 from dd_lightning.learner.errors import DataRefused
 from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.optimizers import parameter_ids
@@ -92,11 +93,40 @@ class WholeEpochs:
     def __init__(self) -> None:
         self._horizons: list[int] | None = None
         self._are_needed = False
+        self._is_used = False  # any divided loader
+
+    def wait_for_use(
+        self,
+        loader: Any,
+        optimizers: Callable[[], Sequence[Any]],
+        after_change: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Decide again when a divided loader is first used.
+
+        A scheduler that is made until then cannot have been counted in divided epochs.
+        """
+        reading = reading_of(loader)
+        if not isinstance(reading, DealtLoader) or reading.learners == 1:
+            return
+
+        def decide() -> None:
+            reading.before_use = lambda: None
+            if not self._is_used:
+                self._horizons = None
+            self._is_used = True
+            learners = reading.learners
+            reading.learners = 1
+            if self.are_needed(loader, optimizers()):
+                after_change()
+            else:
+                reading.learners = learners
+
+        reading.before_use = decide
 
     def are_needed(self, loader: Any, optimizers: Sequence[Any]) -> bool:
         """Return whether a scheduler lasts a whole number of this or an earlier loader's epochs.
 
-        Only schedulers count that were made before the first loader was prepared, and that belong
+        Only schedulers count that were made before a divided loader was first used, and that belong
         to these optimizers. If none is given yet, those count that no earlier training has left.
         """
         if self._horizons is None:

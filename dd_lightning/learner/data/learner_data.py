@@ -133,8 +133,7 @@ class LearnerData:
         reading = watched.reading_of(loader)
         if reading is not None and reading.position is self.position:
             return
-        ranks = 1 if group is None else group.size
-        guarded("the samplers of the loader", None, self.position.take, loader, ranks)
+        self.measure(loader, group)
         self.report.take(loader)
         self._is_part |= is_shard(loader)
         if reading is None:
@@ -154,6 +153,11 @@ class LearnerData:
         reading.draws = [self._open(draw, count, session, group) for draw, count in opened]
         if not reading.draws and self._keeps_its_place(loader):
             self.position.leave_to_script()
+
+    def measure(self, loader: Any, group: Group | None) -> None:
+        """Note the length of a loader's passes, and the size of its batches."""
+        ranks = 1 if group is None else group.size
+        guarded("the samplers of the loader", None, self.position.take, loader, ranks)
 
     def _keeps_its_place(self, loader: Any) -> bool:
         parts = list(parts_of(loader))

@@ -224,6 +224,13 @@ class DataPosition:
             return size
         return math.ceil(min(self.loader.length, self.limit) / size) if size else 0
 
+    def steps_into_pass(self) -> int:
+        """Return the optimizer steps that the loop has begun in a pass which is not over."""
+        current = self._current
+        if current is None or current.is_exhausted or not current.length:
+            return 0
+        return math.ceil(current.given / max(1, self.loader.batches_per_step))
+
     def stepped(self) -> None:
         """Measure how many batches an optimizer step takes."""
         current = self._current

@@ -322,6 +322,8 @@ class FabricStrategy:
             loader = for_training(
                 loader, self.options, slot, divides=divides, copies=True, beside=self._readings
             )
+            if self.options.data == "auto":
+                self._whole_epochs.wait_for_use(loader, lambda: self._optimizers)
         if learner is None or not learner.own_steps:
             self._loaders.append(loader)
         if self._is_for_validation:

@@ -458,8 +458,8 @@ def test_what_would_train_wrongly_is_refused_with_an_option_that_works(
 def one_cycle(kind, rates, is_by_hand):
     """Return a loop by epochs whose schedule has the steps of its loader, as the script sees it."""
 
-    def schedule(net, loader, epochs):
-        optimizer = torch.optim.SGD(net.parameters())
+    def schedule(net, loader, epochs, optimizer=None):
+        optimizer = optimizer or torch.optim.SGD(net.parameters())
         optimizer.register_step_pre_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
         steps = epochs * len(loader)
         if is_by_hand:
@@ -471,6 +471,20 @@ def one_cycle(kind, rates, is_by_hand):
         shown = scheduler if kind == "plain" else None
         with Learner(net, optimizer, scheduler=shown, **options) as learner:
             for batch in epochs_of([learner.prepare(loaders[0])], epochs):
+                net(**batch)["loss"].backward()
+                optimizer.step()
+                scheduler.step()
+                learner.step(8)
+
+    def made_later(net, loaders, options, _, epochs):
+        """It has counted the steps before the loader is prepared, and makes the scheduler after."""
+        optimizer = torch.optim.SGD(net.parameters())
+        counted = range(len(loaders[0]))
+        with Learner(net, optimizer, **options) as learner:
+            loader = learner.prepare(loaders[0])
+            _, scheduler = schedule(net, counted, epochs, optimizer)
+            assert len(loader) == len(counted)
+            for batch in epochs_of([loader], epochs):
                 net(**batch)["loss"].backward()
                 optimizer.step()
                 scheduler.step()
@@ -503,11 +517,12 @@ def one_cycle(kind, rates, is_by_hand):
         strategy = DecoupledDiLoCoStrategy(**options)
         pl.Trainer(**QUIET | {"max_epochs": epochs}, strategy=strategy).fit(module, loaders[0])
 
-    return {"fabric": with_fabric, "trainer": with_trainer}.get(kind, own_loop)
+    loops = {"fabric": with_fabric, "trainer": with_trainer, "made later": made_later}
+    return loops.get(kind, own_loop)
 
 
 @pytest.mark.parametrize("is_by_hand", [False, True])
-@pytest.mark.parametrize("kind", ["plain", "not shown", "fabric", "trainer"])
+@pytest.mark.parametrize("kind", ["plain", "not shown", "made later", "fabric", "trainer"])
 def test_a_schedule_that_counts_whole_epochs_is_refused_or_reaches_its_end(
     play, tmp_path, kind, is_by_hand
 ):
