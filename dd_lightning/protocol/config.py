@@ -518,7 +518,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         algorithm = self.algorithm
         if algorithm.preset != AUTO:
             return ""
-        reason = "an unknown number of steps (give Trainer, Learner or FabricStrategy max_steps)"
+        reason = "an unknown number of steps (give the run or its loop max_steps)"
         if steps is not None:
             merges = steps / algorithm.sync_every
             reason = f"{steps} steps, or about {merges:.0f} merges of each part of the model"
