@@ -70,6 +70,7 @@ from dd_lightning.learner.process.stopping import (
 from dd_lightning.learner.process.whole_saves import make_saves_whole
 from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.shards import is_sharded, reshard
+from dd_lightning.learner.state.copies import variables_of_script
 from dd_lightning.learner.state.entries import stepping
 from dd_lightning.learner.state.epoch_hooks import EpochHooks
 from dd_lightning.learner.state.global_weights import load_shared
@@ -614,11 +615,10 @@ class Learner(Pacing):
         if self.group is not None:  # a validation may have left whole parameters, which FSDP frees
             reshard(self.adapter.root or self._module)
         self.refits.require_same_model(self.group)
-        holders = self.adapter.companions
-        if holders and not (self._has_loaded or self.has_checkpoint):
-            guarded(
-                "copies of the model", None, self._copies.find, self._bare, holders, self._shared
-            )
+        if not (self._has_loaded or self.has_checkpoint):
+            variables = [] if self.adapter.draws_batches else variables_of_script()
+            places = self._bare, self.adapter.companions, variables, self._shared
+            guarded("copies of the model", None, self._copies.find, *places)
         if self.adapter.companions and not self._has_loaded:
             self.epoch_hooks.begin()  # a buffer that the run's weights change is no schedule
         for syncer in self._joined.syncers:
@@ -666,8 +666,7 @@ class Learner(Pacing):
         remark = load_weights(session, module, optimizers, is_resumed=bool(self.restored))
         if remark is not None:
             self._remark(remark)
-        if adapter.companions:
-            self._copies.after_load(self._has_first_weights())
+        self._copies.after_load(self._has_first_weights())
         self.announcement.step = session.steps
         self.announcement.weights = origin_of_weights(self.welcome)
         mark_plateaus(self.schedulers)

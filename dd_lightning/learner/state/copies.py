@@ -7,14 +7,18 @@ taken over trained weights watches them, and gives these weights to each copy th
 
 from __future__ import annotations
 
+import inspect
 import itertools
+import traceback
 import weakref
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from types import ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
 
 from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.state.sample import copied_sample
@@ -25,33 +29,66 @@ MOST_ITEMS = 64  # of a container that are looked into
 EVERY = 16  # steps between two looks, after as many first ones; a look waits for the device
 OF_TORCH = frozenset(vars(nn.Module()))
 FRAMEWORKS = (*PACKAGES, *FABRICS, "torch.", "dd_lightning.", "transformers.", "accelerate.")
+MOST_FRAMES = 4  # of a script's functions, whose variables are looked into
+# By their ids. Learners can be threads, and their models are no copies.
+_TRAINED: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
 
 
 class _Copy:
-    """Tensors that were equal to the model's. They are not kept alive."""
+    """Tensors that were equal to the model's, and the place where the script keeps them.
 
-    def __init__(self, own: Sequence[Tensor], source: Sequence[Tensor]) -> None:
-        self._own = [weakref.ref(tensor) for tensor in own]
+    Args:
+        keys: the attributes and items that lead from `holder` to them.
+    """
+
+    def __init__(self, holder: Any, keys: Sequence[Any], source: Sequence[Tensor]) -> None:
+        is_weak = bool(type(holder).__weakrefoffset__)  # a plain dict or list cannot be held so
+        self._holder = weakref.ref(holder) if is_weak else lambda: holder
+        self._keys = keys
         self._source = list(source)
         self._trained = [at for at, tensor in enumerate(source) if tensor.requires_grad][-3:]
+        own = self._tensors()
+        self._found = [weakref.ref(tensor) for tensor in own]
         self._are_equal = list(map(_are_equal, own, source))
         self.first = self.samples()
 
-    def samples(self) -> list[Tensor]:
-        tensors = (self._own[at]() for at in self._trained)
-        return [copied_sample(tensor).cpu() for tensor in tensors if tensor is not None]
+    def _tensors(self) -> list[Tensor]:
+        """Return the tensors that are in its place now, if they still fit the model's."""
+        thing = self._holder()
+        for key in self._keys:
+            thing = dict(_contents(thing, is_holder=True)).get(key)
+        own = _tensors_of(thing)
+        is_a_learners = any(id(tensor) in _TRAINED for tensor in own)
+        return own if _have_same_shapes(own, self._source) and not is_a_learners else []
+
+    def samples(self, tensors: Sequence[Tensor] = ()) -> Tensor:
+        """Return some trained values of this copy, or of the model's `tensors`."""
+        tensors = tensors or self._tensors()
+        found = [copied_sample(tensors[at].detach()).cpu() for at in self._trained if tensors]
+        return torch.cat([torch.empty(0, device="cpu"), *found])
 
     @property
     def has_moved(self) -> bool:
-        return not all(map(torch.equal, self.samples(), self.first))
+        return not torch.equal(self.samples(), self.first)
+
+    @property
+    def is_average(self) -> bool:
+        """Whether it has moved as an average does. A snapshot of the model is near that, and
+        other tensors in its place are far from its first ones."""
+        own = self._tensors()
+        if not own:
+            return False
+        now = self.samples()
+        moved = now.dist(self.first)
+        left = now.dist(self.samples(self._source))
+        is_in_place = all(found() is tensor for found, tensor in zip(self._found, own, strict=True))
+        return bool(moved < 2 * left if is_in_place else 2 * moved < left)
 
     def take_weights(self, is_average: bool) -> None:
         """A fixed reference keeps the buffers in which it has differed from the model."""
-        for reference, source, was_equal in zip(
-            self._own, self._source, self._are_equal, strict=True
-        ):
-            tensor = reference() if was_equal or is_average else None
-            if tensor is not None and _part(tensor).shape == _part(source).shape:
+        parts = zip(self._tensors(), self._source, self._are_equal, strict=False)
+        for tensor, source, was_equal in parts:
+            if was_equal or is_average:
                 _part(tensor).copy_(_part(source))
 
 
@@ -66,12 +103,21 @@ class Copies:
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), ()
 
-    def find(self, model: nn.Module, holders: Iterable[Any], shared: Collection[int]) -> None:
-        """Look for copies of the model or its parts among the attributes of `holders`.
+    def find(
+        self,
+        model: nn.Module,
+        holders: Iterable[Any],
+        variables: Iterable[Any],
+        shared: Collection[int],
+    ) -> None:
+        """Look for copies of the model or its parts.
 
         Args:
+            holders: objects of any class, among whose attributes copies may be.
+            variables: values that may be copies, or containers or objects of the script with some.
             shared: the ids of the tensors that are exchanged with the run, and so are no copies.
         """
+        _TRAINED.update({id(own): own for own in model.parameters() if id(own) in shared})
         sources = [
             tensors
             for module in model.modules()
@@ -80,22 +126,24 @@ class Copies:
         ]
         seen: dict[int, int] = {}  # the least depth at which each object was looked into
 
-        def visit(thing: Any, depth: int) -> None:
+        def visit(thing: Any, depth: int, holder: Any, keys: tuple[Any, ...] = ()) -> None:
             if seen.get(id(thing), DEPTH + 1) <= depth:
                 return
             seen[id(thing)] = depth
             own = _tensors_of(thing)
-            if own and not any(id(tensor) in shared for tensor in own):
+            if own and not any(id(tensor) in shared or id(tensor) in _TRAINED for tensor in own):
                 source = next((other for other in sources if _is_copy(own, other)), None)
                 if source is not None:
-                    self._found.append(_Copy(own, source))
+                    self._found.append(_Copy(holder, keys, source))
                     seen[id(thing)] = 0
                     return
-            for inner in _contents(thing, is_holder=not depth):
-                visit(inner, depth + 1)
+            for key, inner in _contents(thing, is_holder=not depth):
+                visit(inner, depth + 1, holder, (*keys, key))
 
         for holder in holders:
-            visit(holder, 0)
+            visit(holder, 0, holder)
+        for value in variables:
+            visit(value, 1, value)
 
     def after_load(self, are_first_weights: bool) -> None:
         """The model has taken over the global weights, at the start or after a rollback."""
@@ -111,8 +159,18 @@ class Copies:
         self._looks += 1
         if self._looks <= EVERY or not self._looks % EVERY:
             for copy in [copy for copy in self._watched if copy.has_moved]:
-                copy.take_weights(is_average=True)
+                if copy.is_average:
+                    copy.take_weights(is_average=True)
                 self._watched.remove(copy)
+
+
+def variables_of_script() -> list[Any]:
+    """Return the values of the variables in the script's functions that have led to this call."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    packages = (*FRAMEWORKS, "contextlib.")
+    own = (at for at in frames if not f"{at.f_globals.get('__name__')}.".startswith(packages))
+    nearest = itertools.islice(own, MOST_FRAMES)
+    return [value for frame in nearest for value in frame.f_locals.values()]
 
 
 def _part(tensor: Tensor) -> Tensor:
@@ -145,23 +203,31 @@ def _tensors_of(thing: Any) -> list[Tensor]:
     return list(items) if is_listed and all(isinstance(item, Tensor) for item in items) else []
 
 
-def _contents(thing: Any, is_holder: bool) -> Iterable[Any]:
+def _contents(thing: Any, is_holder: bool) -> Iterable[tuple[Any, Any]]:
     if isinstance(thing, dict | list | tuple):
-        return itertools.islice(thing.values() if isinstance(thing, dict) else thing, MOST_ITEMS)
+        items = thing.items() if isinstance(thing, dict) else enumerate(thing)
+        return itertools.islice(items, MOST_ITEMS)
+    if isinstance(thing, ModuleType | Optimizer):
+        return ()
     attributes = getattr(thing, "__dict__", {})
     if isinstance(thing, nn.Module):
-        others = (value for name, value in attributes.items() if name not in OF_TORCH)
-        return [*thing.children(), *others]
+        others = (entry for entry in attributes.items() if entry[0] not in OF_TORCH)
+        return [*thing.named_children(), *others]
     is_of_script = not (type(thing).__module__.startswith(FRAMEWORKS) or callable(thing))
-    return attributes.values() if is_holder or is_of_script else ()
+    return list(attributes.items()) if is_holder or is_of_script else ()
+
+
+def _have_same_shapes(ours: Sequence[Tensor], theirs: Sequence[Tensor]) -> bool:
+    pairs = zip(ours, theirs, strict=True)
+    return len(ours) == len(theirs) and all(_part(a).shape == _part(b).shape for a, b in pairs)
 
 
 def _is_copy(ours: Sequence[Tensor], theirs: Sequence[Tensor]) -> bool:
     """A copy's buffers may have the statistics of an idle batch, which the model has dropped."""
-    return len(ours) == len(theirs) and all(
-        _part(own).shape == _part(its).shape
-        and (not isinstance(its, nn.Parameter) or _are_equal(own, its))
+    return _have_same_shapes(ours, theirs) and all(
+        _are_equal(own, its)
         for own, its in zip(ours, theirs, strict=True)
+        if isinstance(its, nn.Parameter)
     )
 
 

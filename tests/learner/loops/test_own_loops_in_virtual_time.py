@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 import torch
+from lightning.fabric import Fabric
 from torch.nn.utils import parameters_to_vector
 
 from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.loops.fabric import FabricStrategy
 from dd_lightning.protocol.ending import RunEnding
 from tests.support import virtual_scripts
 from tests.support.virtual_scripts import Events, VirtualRun
@@ -100,3 +104,47 @@ def test_load_global_at_a_thin_site_works_while_the_others_train_on(play, monkey
     loaded = parameters_to_vector(thin.net.parameters())
     assert thin.ended_s < thin.ended_s + thin.waited_s < good.ended_s
     assert (loaded - good.own).norm() < (thin.own - good.own).norm()
+
+
+class Averages:
+    """A loop that copies its model before the training: as a reference, and for two averages."""
+
+    def __init__(self, machine, kind):
+        self.machine, self.kind, self.made = machine, kind, 0
+
+    def run(self):
+        torch.manual_seed(0)
+        net = model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
+        optimizer = torch.optim.AdamW(net.parameters(), 1e-2)
+        options = self.machine.options | {"max_steps": 60}
+        if self.kind == "fabric":
+            strategy = FabricStrategy(package="lightning.fabric", **options)
+            fabric = Fabric(accelerator="cpu", devices=1, strategy=strategy)
+            model, optimizer = fabric.setup(net, optimizer)
+        reference, average = copy.deepcopy(net), copy.deepcopy(net)
+        shadow = {name: own.detach().clone() for name, own in net.named_parameters()}
+        self.first = net[0].weight.detach().clone()
+        learner = strategy.learner if self.kind == "fabric" else Learner(net, optimizer, **options)
+        while not learner.done:
+            (model(x := torch.randn(8, 4)) - x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if self.kind == "plain":
+                learner.step(batch=x)
+            for name, own in net.named_parameters():
+                average.get_parameter(name).data.lerp_(own.data, 0.001)
+                shadow[name] = shadow[name].lerp(own.detach(), 0.001)
+            self.machine.after_step(None)
+        learner.end()
+        self.reference, self.trained = reference[0].weight, net[0].weight
+        self.averages = [average[0].weight, shadow["0.weight"]]
+
+
+@pytest.mark.parametrize("kind", ["plain", "fabric"])
+def test_a_late_loop_averages_trained_weights_and_keeps_its_reference(kind, tmp_path, monkeypatch):
+    monkeypatch.setattr("dd_lightning.learner.learner.at_end_of_script", lambda _: None)
+    run = VirtualRun(lambda own: Averages(own, kind), Events(late_by=40), tmp_path, monkeypatch)
+    late = run.machines[-1].training
+    assert late.reference.equal(late.first)
+    for average in late.averages:
+        assert (average - late.first).norm() > (late.trained - late.first).norm() / 3
