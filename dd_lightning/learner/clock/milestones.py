@@ -1,9 +1,9 @@
-"""Finds the steps at which a script changes its course, so that a late learner skips none of them.
+"""Finds the steps at which a script changes its course, so that a Trainer skips none of them.
 
 A *milestone* is a step at which a test such as `global_step == 500` or `global_step < 500` changes
-its outcome. A learner finds them in a step that trains nothing: there its Trainer's count is an
-integer that notes what it is compared with. It looks again after each milestone, since another
-branch of the script may have other tests.
+its outcome. A Trainer that falls behind makes a *watched* step: there its count is an integer
+that notes what it is compared with. It looks again after each milestone, since another branch of
+the script may have other tests. A Trainer that keeps pace is never watched.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Milestones:
     def __init__(self) -> None:
         self._counts: set[int] = set()
         self._is_look_due = True
-        self._looks = 0
+        self.looks = 0
         self.origin: int | None = None  # the count with which the watched step has begun
 
     def steps_before(self, count: int, size: int = 1) -> float:
@@ -39,17 +39,17 @@ class Milestones:
         return any(count <= own < count + size for own in self._counts)
 
     @contextlib.contextmanager
-    def idle_step(self, owner: Any, name: str, size: int = 1) -> Iterator[None]:
-        """Wrap the hooks of a step that trains nothing. The count is this attribute of `owner`.
+    def step(self, owner: Any, name: str, size: int, may_look: bool) -> Iterator[None]:
+        """Wrap the hooks of a step. The count is this attribute of `owner`.
 
         A milestone itself is not watched, since scripts tend to store its number.
         """
         count = getattr(owner, name)
         if self.is_at(count, size):
-            self._is_look_due = self._looks < MOST_LOOKS
-        elif self._is_look_due:
+            self._is_look_due = self.looks < MOST_LOOKS
+        elif self._is_look_due and may_look:
             self._is_look_due = False
-            self._looks += 1
+            self.looks += 1
             self.origin = count
             setattr(owner, name, WatchedCount(count, self))
         try:

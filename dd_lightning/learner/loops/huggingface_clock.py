@@ -16,6 +16,7 @@ from dd_lightning.learner.clock.landing import NEAR, landing, with_tens
 from dd_lightning.learner.clock.milestones import Milestones
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loaders import length_of
+from dd_lightning.learner.loops.repeats import Repeats, phase_of
 from dd_lightning.learner.loops.trainer_idle import is_ours
 from dd_lightning.learner.loops.trainer_return import Phase
 from dd_lightning.learner.state.epoch_hooks import copies_of_buffers
@@ -50,6 +51,8 @@ class StateClock:
         self._beginning: Phase | None = None
         self._buffers: dict[str, Tensor] = {}  # at that beginning
         self._is_placed = False
+        self._milestones = Milestones()
+        self._repeats = Repeats()
         self.is_repeated = False
         learner.adapter.passes_epochs = bool(self._steps)
         if self._steps:
@@ -80,7 +83,8 @@ class StateClock:
                 self._beginning = Phase(handler.model, filter(_is_taken_back, handler.callbacks))
                 self._buffers = copies_of_buffers(self._learner.epoch_hooks.module)
         elif event == "on_step_begin":
-            self._before_step()
+            with self._milestones.step(state, "global_step", 1, may_look=self._before_step()):
+                return type(handler).call_event(handler, event, args, state, control, **parts)
         elif event == "on_step_end" and self._steps:
             state.epoch = state.global_step / self._steps
             control.should_epoch_stop |= state.epoch >= self._epoch + 1
@@ -95,18 +99,22 @@ class StateClock:
         with self._learner.epoch_hooks.watching() if is_between else contextlib.nullcontext():
             return type(handler).call_event(handler, event, args, state, control, **parts)
 
-    def _before_step(self) -> None:
-        """Go to the step that is made next."""
+    def _before_step(self) -> bool:
+        """Go to the step that is made next, and return whether milestones have cut the skip."""
         state = self._state
         self._learner.resume()
         if goes_back := self._lag < -NEAR:
             self._go_back()
         lag = self._lag
+        is_cut = False
         if self._is_placed and not self._learner.is_done_at(self._learner.read_position()):
             step = state.global_step
             every = (state.logging_steps, state.eval_steps, state.save_steps, self._steps)
             intervals = [*with_tens(step), *((step, int(steps or 0)) for steps in every)]
             lag = landing(max(0, lag), intervals)
+            most = self._milestones.steps_before(step) if self._step_callbacks else lag
+            is_cut = most < lag
+            lag = int(min(lag, most))
             lag -= lag % 2  # so a script that alternates keeps its turns
         step = state.global_step + lag
         may_have_milestones = lag > 0 and bool(self._step_callbacks)
@@ -118,6 +126,7 @@ class StateClock:
         self._is_placed = True
         self._go_to(step)
         self._learner.epoch_hooks.undo()
+        return is_cut
 
     @property
     def _step_callbacks(self) -> list[Any]:
@@ -129,10 +138,10 @@ class StateClock:
     def _pass_milestones(self, step: int) -> None:
         """Tell them of the steps before this one at which they change the script's course."""
         state = self._state
-        milestones = Milestones()
+        milestones = self._milestones = Milestones()
         while (missed := state.global_step + milestones.steps_before(state.global_step)) < step:
             self._go_to(int(missed))
-            with milestones.idle_step(state, "global_step"):
+            with milestones.step(state, "global_step", 1, may_look=True):
                 self._tell(self._step_callbacks, "on_step_begin")
             self._move(1)
 
@@ -147,7 +156,14 @@ class StateClock:
         state = self._state
         self._dropped += not has_stepped
         position = self._learner.read_position()
-        self.is_repeated = position + self._dropped <= state.global_step
+        handler = self._trainer.callback_handler
+        callbacks = filter(_is_taken_back, handler.callbacks)
+        self.is_repeated = self._repeats.after_step(
+            position + self._dropped - state.global_step,
+            state.global_step + 1 >= state.max_steps,
+            phase_of(handler.model, callbacks, self._learner.optimizers),
+            self._learner.group,
+        )
         if self.is_repeated:
             self._move(-1)
         elif position >= state.max_steps:

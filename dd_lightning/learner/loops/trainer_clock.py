@@ -17,8 +17,9 @@ from typing import Any, NamedTuple
 from dd_lightning.learner.clock.landing import NEAR, Period, landing, with_tens
 from dd_lightning.learner.clock.milestones import Milestones
 from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.loops.repeats import Repeats, phase_of
 from dd_lightning.learner.loops.trainer_rates import RatesByHand
-from dd_lightning.learner.loops.trainer_return import RateState
+from dd_lightning.learner.loops.trainer_return import RateState, callbacks_of_script
 
 MOST_LISTED = 10_000  # later epochs count as equal in the length of a whole fit
 SHOWN = "shown"  # in a checkpoint: the position that its counters show
@@ -49,10 +50,12 @@ def steps_of_epochs(trainer: Any, epochs: range, batches_per_step: int = 0) -> i
 
 
 class Plan(NamedTuple):
-    """What comes next: so many steps are skipped, and the one after them may be idle."""
+    """What comes next: so many steps are skipped, and the one after them may be idle, or be
+    watched for milestones."""
 
     skipped: int
     is_idle: bool = False
+    may_look: bool = False
 
 
 class BeforeSkip(NamedTuple):
@@ -87,6 +90,8 @@ class TrainerClock:
         self.scheduled_until = learner.saved_position() if is_ahead else 0
         self.by_hand = RatesByHand(trainer, bool(learner.saved_notes().get(BY_HAND)))
         self._milestones = Milestones()
+        self._may_look = False  # for them, in the present step
+        self._repeats = Repeats()
         self._before_skip: BeforeSkip | None = None  # of the present step, if rates were set
         self._made: int | None = None  # the position of a step whose last hooks are running
         learner.loop_notes = self._notes
@@ -202,21 +207,21 @@ class TrainerClock:
 
     def _plan(self) -> Plan:
         plan = self._plan_by_lag()
-        if not self._seeks_milestones:
+        goes_straight = self._learner.adapter.options.start_epoch == "run" and not self._has_trained
+        if self.is_over or goes_straight:
             return plan
         most = self._milestones.steps_before(self._trainer.global_step, self._calls)
-        return Plan(int(most), is_idle=True) if most < plan.skipped else plan
+        # A slow learner has no step to spare, so its first look waits for one that it makes anyway.
+        is_short = self._has_trained and plan.skipped <= NEAR and not self._milestones.looks
+        if most >= plan.skipped or is_short:
+            return plan._replace(may_look=self.lag > 0)
+        is_idle = plan.is_idle or not self._has_trained or plan.skipped - most > 2 * NEAR
+        return Plan(int(most if is_idle else most - most % 2), is_idle, may_look=True)
 
-    @property
-    def _seeks_milestones(self) -> bool:
-        goes_straight = self._learner.adapter.options.start_epoch == "run"
-        return not (self._has_trained or self.is_over or goes_straight)
-
-    def idle_step(self) -> contextlib.AbstractContextManager[None]:
-        """Return the context of an idle batch, in which a late learner finds its milestones."""
-        if not self._seeks_milestones:
-            return contextlib.nullcontext()
-        return self._milestones.idle_step(self._made_steps.total, "completed", self._calls)
+    def batch(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context of a batch's hooks, in which milestones are found and passed."""
+        may_look = self._may_look and self._open == 1
+        return self._milestones.step(self._made_steps.total, "completed", self._calls, may_look)
 
     def _plan_by_lag(self) -> Plan:
         lag = math.inf if self.is_over else self.lag
@@ -304,7 +309,7 @@ class TrainerClock:
         """Move the counters, unless a step is half made, and decide whether it is idle."""
         self.is_repeated = False
         if not self._open:
-            skipped, self.is_idle = self._plan()
+            skipped, self.is_idle, self._may_look = self._plan()
             self._before_skip = None
             if skipped and self.by_hand.were_set and self._is_automatic:
                 counters = self.step, self._trainer.global_step, self._batches
@@ -407,7 +412,7 @@ class TrainerClock:
                 for what, count in {"calls": calls, **by_scheduler}.items():
                     self._periods[what].saw(self._batches, count)
         is_streams_end = progress.is_last_batch and math.isinf(self._trainer.num_training_batches)
-        self.is_repeated = self.lag <= 0 and not (self.is_idle or is_streams_end)
+        self.is_repeated = not (self.is_idle or is_streams_end) and self._must_repeat()
         if not self.is_repeated:
             self._made = self.step
             self.step += 1
@@ -416,6 +421,13 @@ class TrainerClock:
         progress.is_last_batch = False
         if self._rates is not None:
             self._rates.restore()
+
+    def _must_repeat(self) -> bool:
+        trainer = self._trainer
+        is_last_epoch = trainer.current_epoch + 1 == self.epochs
+        is_last = self._steps_to_limit() <= 0 or (is_last_epoch and not self._steps_in_epoch())
+        phase = phase_of(trainer.lightning_module, callbacks_of_script(trainer), trainer.optimizers)
+        return self._repeats.after_step(self.lag, is_last, phase, self._learner.group)
 
     # ------------------------------------------------------------------ going back
 

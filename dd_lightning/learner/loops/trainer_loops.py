@@ -437,7 +437,7 @@ class TrainerLoops:
             if self.is_idle:
                 self._in_batch.enter_context(trainer_idle.idle_batch(self._trainer))
                 self._in_batch.enter_context(self.muted())
-                self._in_batch.enter_context(self.clock.idle_step())
+            self._in_batch.enter_context(self.clock.batch())
             yield
         strategy._after_batch()
         self.clock.after_batch()

@@ -120,7 +120,7 @@ class Beginning:
     """
 
     def __init__(self, trainer: Any) -> None:
-        callbacks = _of_script(trainer)
+        callbacks = callbacks_of_script(trainer)
         self._states = [(callback, _copied(callback.state_dict())) for callback in callbacks]
         self.buffers = copies_of_buffers(trainer.lightning_module)
         self._phase: Phase | None = None
@@ -136,7 +136,7 @@ class Beginning:
 
     def note_attributes(self, trainer: Any, has_checkpoint: bool) -> None:
         """Remember the phase in which the hooks that begin the training have left the script."""
-        self._phase = Phase(trainer.lightning_module, _of_script(trainer))
+        self._phase = Phase(trainer.lightning_module, callbacks_of_script(trainer))
         buffers = copies_of_buffers(trainer.lightning_module)
         self.buffers = buffers | self.buffers if has_checkpoint else buffers
 
@@ -195,7 +195,7 @@ class SecondFit:
     def before_setup(self, trainer: Any) -> None:
         """Note the module as the script hands it over."""
         if self._to_first_phase is None:
-            self._phase = Phase(trainer.lightning_module, _of_script(trainer))
+            self._phase = Phase(trainer.lightning_module, callbacks_of_script(trainer))
 
     def before_optimizers(self) -> None:
         """A script that has replaced its optimizers would otherwise make those of a later phase."""
@@ -218,7 +218,7 @@ class SecondFit:
             hooks.go_back(self._buffers)
 
 
-def _of_script(trainer: Any) -> list[Any]:
+def callbacks_of_script(trainer: Any) -> list[Any]:
     return [
         callback
         for callback in trainer.callbacks

@@ -176,6 +176,28 @@ def test_a_late_learners_average_with_batch_norm_is_of_trained_weights(play, kin
     assert (average[0].weight - first).norm() > (late.trained - first).norm() / 3
 
 
+@pytest.mark.parametrize("update", ["entries", "whole", "snapshot"])
+def test_a_late_learners_dict_of_new_tensors_is_an_average_or_stays_a_snapshot(play, update):
+    class Shadows(habits.Habit):
+        def on_fit_start(self):
+            self.shadow = {name: own.detach().clone() for name, own in self.named_parameters()}
+
+        def on_train_batch_end(self, *arguments):
+            weights = {name: own.detach().clone() for name, own in self.named_parameters()}
+            moved = {name: own.lerp(weights[name], 0.001) for name, own in self.shadow.items()}
+            if update == "entries":
+                self.shadow.update(moved)
+            elif update == "whole":
+                self.shadow = moved
+            elif self.made == 20:
+                self.shadow, self.taken = weights, weights["head.weight"].clone()
+            super().on_train_batch_end(*arguments)
+
+    late, first = last_training(play(Shadows, Events(late_by=36)), 1), Shadows().head.weight
+    assert (late.shadow["head.weight"] - first).norm() > (late.head.weight - first).norm() / 3
+    assert update != "snapshot" or late.shadow["head.weight"].equal(late.taken)
+
+
 def test_a_fixed_reference_keeps_statistics_of_its_own(play):
     class Calibrates(habits.Habit):
         def __init__(self, *arguments):
@@ -413,7 +435,7 @@ class HuggingFace:
         class Notes(transformers.TrainerCallback):
             def __init__(self):
                 self.halvings = 0
-                self.has_switched = False
+                self.switches = 0
 
             def on_epoch_begin(self, arguments, state, control, **parts):
                 script.events.append(round(state.epoch or 0))
@@ -429,8 +451,8 @@ class HuggingFace:
 
             def on_step_begin(self, arguments, state, control, **parts):
                 self.seen = [state.global_step, state.epoch, self.halvings, first.requires_grad]
-                self.has_switched |= state.global_step == 10
-                self.seen += [model.beta.item(), first.mean().item() > 50, self.has_switched]
+                self.switches += state.global_step == 10 or state.global_step == 31
+                self.seen += [model.beta.item(), first.mean().item() > 50, self.switches]
 
             def on_optimizer_step(self, *arguments, optimizer, **parts):
                 script.rates.append([*self.seen, optimizer.param_groups[0]["lr"]])

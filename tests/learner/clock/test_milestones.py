@@ -1,4 +1,4 @@
-"""A learner that has missed a step at which its script changes course trains as a plain one."""
+"""A script changes its course as it does alone, also in a learner that is slow, late or fast."""
 
 import functools
 
@@ -74,6 +74,7 @@ class GanWithAStart(Gan):
 
 SCRIPTS = [Unfreezes, InOneLongEpoch, ChangesItsLoss, WarmsAWeightUp, CutsItsRate, GanWithAStart]
 EVENTS = {
+    "slow": Events(slowness=3.0),
     "late": Events(late_by=40),
     "resumed": Events(restart_at=5, away=35),
     "rolled back": Events(rollback=(60, 45)),
@@ -107,6 +108,43 @@ def test_a_missed_milestone_does_not_change_the_runs_weights_again(play, event):
     run = play(functools.partial(Shifts, resumes=event == "resumed"), EVENTS[event])
     assert last_training(run, 1).events == ["shifted"]
     assert all(abs(noted.phase) < 1 for index in (0, 1) for _, _, noted in run.rates(index))
+
+
+class AddsUp(Habit):
+    """None of its hooks may act twice, however it tests the step."""
+
+    phase = 0
+
+    def on_fit_start(self):
+        self.backbone.requires_grad_(False)
+        self.register_buffer("weight", torch.zeros(()), persistent=False)
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.head.parameters(), 1e-3)
+
+    def on_train_batch_start(self, *_):
+        self.last_step = self.global_step
+        if self.global_step in {17, 18, 41}:
+            self.phase += 1
+        if self.global_step == 30:
+            self.backbone.requires_grad_(True)
+            self.trainer.optimizers[0].add_param_group({"params": self.backbone.parameters()})
+
+    def on_train_batch_end(self, *arguments):
+        if self.global_step % 25 == 0:
+            self.trainer.optimizers[0].param_groups[0]["lr"] /= 2
+        if self.global_step == 57:
+            self.weight += 1
+        super().on_train_batch_end(*arguments)
+
+
+@pytest.mark.parametrize("slowness", [0.3, 0.7])
+def test_a_fast_learner_changes_its_course_once(play, slowness):  # noqa: F811
+    run, plain = play(AddsUp, Events(slowness)), plain_run(AddsUp)
+    assert len(run.rates(1)) > 0.8 * STEPS / slowness
+    assert all(noted == plain.rates[step][2] for step, _, noted in run.rates(1))
+    assert last_training(run, 1).weight == plain.weight
+    assert last_training(run, 1).trainer.global_step == STEPS
 
 
 def test_a_bound_that_keeps_moving_does_not_keep_a_learner_idle(play):  # noqa: F811
