@@ -4,6 +4,13 @@ import zlib
 
 import torch
 
+# torch and its libraries read these as they are loaded
+ONLY_AVX2 = {
+    "ATEN_CPU_CAPABILITY": "avx2",
+    "MKL_ENABLE_INSTRUCTIONS": "AVX2",
+    "ONEDNN_MAX_CPU_ISA": "AVX2",
+}
+
 
 def rounding():
     x = torch.randn(256, 8, generator=torch.Generator().manual_seed(0))

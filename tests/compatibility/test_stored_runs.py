@@ -25,7 +25,7 @@ from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.parts import syncer_folders
 from dd_lightning.theta import read_checkpoint
 from tests.compatibility import loops, sharded, streams
-from tests.compatibility.rounding import rounding
+from tests.compatibility.rounding import ONLY_AVX2, rounding
 from tests.compatibility.train import STEPS, Model
 from tests.draws import in_turn
 from tests.forked import Forked
@@ -135,12 +135,13 @@ def test_prepared_data_are_read_as_then(release):
     torch.testing.assert_close(next(iter(data.val_dataloader())), torch.load("validation_batch.pt"))
 
 
-@pytest.mark.filterwarnings("ignore")  # those of the run
-def test_a_tape_is_equal_or_of_an_earlier_version(release, capsys):
-    code = main(["replay", "kit"])
-    said = capsys.readouterr()
-    is_earlier = code == 2 and "of an earlier version, dd-lightning 0." in said.err
-    assert is_earlier or (code == 0 and said.out.startswith("equal")), said
+def test_a_tape_is_equal_or_of_an_earlier_version(release):
+    """A newer processor is held to the instructions of the one that wrote the tape."""
+    variables = os.environ | (ONLY_AVX2 if " AVX2 " in release.get("rounding", "") else {})
+    command = [sys.executable, "-m", "dd_lightning.cli", "replay", "kit"]
+    said = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=WAIT_S)
+    is_earlier = said.returncode == 2 and "of an earlier version, dd-lightning 0." in said.stderr
+    assert is_earlier or (said.returncode == 0 and said.stdout.startswith("equal")), said
 
 
 @pytest.mark.slow

@@ -137,7 +137,8 @@ def _in_words(found: Mapping[str, Any]) -> str:
         learner = "" if where["learner"] is None else f", learner {where['learner']}"
         return (
             f"differs at epoch {where['epoch']}, round {where['round']}, fragment "
-            f"{where['fragment']}{learner}: {where['what']} ({merges} merges were equal)"
+            f"{where['fragment']}{learner}: {where['what']} ({merges} merges were equal)\n"
+            "Another version of torch, or another kind of processor, also rounds differently."
         )
     text = f"equal: {merges} merges, and the parameters at the end"
     if "what_if" not in found:
