@@ -11,7 +11,7 @@ import pytest
 from dd_lightning.algorithm.merge import Average, Whitened, WhitenedAverage
 from dd_lightning.protocol.actions import MergeResult
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.defaults import merge_choice
+from dd_lightning.protocol.defaults import merge_choice, merge_cost
 from dd_lightning.protocol.defaults.merge_choice import Choice, expected_s, rule_of
 from dd_lightning.protocol.defaults.merge_cost import MergeCost
 from dd_lightning.protocol.messages import TensorInfo
@@ -21,6 +21,12 @@ from tests.scripted_core import ScriptedCore
 pytestmark = pytest.mark.unit
 LARGE = (TensorInfo("a", (4096, 4096)), TensorInfo("b", (4096, 4096), "embedding"))
 SMALL = (TensorInfo("a", (64, 64)), TensorInfo("b", (64, 64)))
+
+
+@pytest.fixture(autouse=True)
+def _costs_of_float32(monkeypatch):
+    """The slowdowns below are those of one kind of processor, whichever runs the tests."""
+    monkeypatch.setattr(merge_cost, "has_int8_products", lambda: False)
 
 
 def started(merge="auto", threads=1, stands_for=None, **join):
