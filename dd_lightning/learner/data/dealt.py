@@ -96,7 +96,7 @@ class DealtLoader(Dealt):
             validation. This one is added.
 
     Attributes:
-        before_use: is called whenever the loader's length or its batches are asked for.
+        before_use: is called once, when the loader's length or its batches are next asked for.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class DealtLoader(Dealt):
         self._beside = [] if beside is None else beside
         self._beside.append(self)
         self._has_validated = False
-        self.before_use: Callable[[], None] = lambda: None
+        self.before_use: Callable[[], None] | None = None
 
     @property
     def is_for_training(self) -> bool:
@@ -133,8 +133,13 @@ class DealtLoader(Dealt):
             return 0 if self.order.drop_last else keys
         return max(1, keys // self.step) * self.step
 
+    def _use(self) -> None:
+        if (call := self.before_use) is not None:
+            self.before_use = None
+            call()
+
     def length(self, whole: int) -> int:
-        self.before_use()
+        self._use()
         # A validation reads the whole loader, and may divide its sums by this length.
         is_validating = self._has_validated and not torch.is_grad_enabled()
         is_dealt = self.is_for_training and not is_validating
@@ -168,7 +173,7 @@ class DealtLoader(Dealt):
         return self.order.keys(number, range(before + places.start, before + places.stop))
 
     def batches(self, loader: Any, begin: Begin) -> Iterator[Any]:
-        self.before_use()
+        self._use()
         self._has_validated = not torch.is_grad_enabled()
         return super().batches(loader, begin)
 

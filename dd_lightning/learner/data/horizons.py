@@ -110,7 +110,6 @@ class WholeEpochs:
             return
 
         def decide() -> None:
-            reading.before_use = lambda: None
             if not self._is_used:
                 self._horizons = None
             self._is_used = True

@@ -11,7 +11,7 @@ import inspect
 import itertools
 import traceback
 import weakref
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from types import ModuleType
 from typing import Any
 
@@ -198,15 +198,22 @@ def _lists_of(module: nn.Module) -> Iterator[Sequence[Tensor]]:
 def _tensors_of(thing: Any) -> list[Tensor]:
     if isinstance(thing, nn.Module):
         return _state_of(thing)
-    items = thing.values() if isinstance(thing, Mapping) else thing
-    is_listed = isinstance(thing, dict | list | tuple)
-    return list(items) if is_listed and all(isinstance(item, Tensor) for item in items) else []
+    are_tensors = all(isinstance(item, Tensor) for _, item in _items_of(thing))
+    return [item for _, item in _items_of(thing)] if are_tensors else []
+
+
+def _items_of(thing: Any) -> Iterable[tuple[Any, Any]]:
+    """Return what a container has in memory. A subclass's own methods may read files."""
+    if isinstance(thing, dict):
+        return dict.items(thing)
+    if isinstance(thing, list):
+        return enumerate(list.__iter__(thing))
+    return enumerate(tuple.__iter__(thing)) if isinstance(thing, tuple) else ()
 
 
 def _contents(thing: Any, is_holder: bool) -> Iterable[tuple[Any, Any]]:
     if isinstance(thing, dict | list | tuple):
-        items = thing.items() if isinstance(thing, dict) else enumerate(thing)
-        return itertools.islice(items, MOST_ITEMS)
+        return list(itertools.islice(_items_of(thing), MOST_ITEMS))
     if isinstance(thing, ModuleType | Optimizer):
         return ()
     attributes = getattr(thing, "__dict__", {})
