@@ -17,17 +17,28 @@ from typing import Any, Self
 
 from torch.utils._pytree import tree_iter, tree_map_only
 
+from dd_lightning.learner.group import Group
+
 MOST_LOOKS = 8  # a test such as `global_step >= self.next_log` has a new milestone at each look
+MOST_STEPS = 1e12  # a higher bound stands for never
 
 
 class Milestones:
-    """The milestones ahead of one Trainer, as counts at the beginning of a step."""
+    """The milestones ahead of one Trainer, as counts at the beginning of a step.
 
-    def __init__(self) -> None:
+    Args:
+        group: the learner's ranks. All make the same calls, and get the milestones of each.
+    """
+
+    def __init__(self, group: Group | None) -> None:
+        self._group = group
         self._counts: set[int] = set()
         self._is_look_due = True
         self.looks = 0
         self.origin: int | None = None  # the count with which the watched step has begun
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (None,)
 
     def steps_before(self, count: int, size: int = 1) -> float:
         """Return how many steps may be skipped from this count on, if each raises it by `size`."""
@@ -54,14 +65,22 @@ class Milestones:
             setattr(owner, name, WatchedCount(count, self))
         try:
             yield
+            if self.origin is not None and self._group is not None:
+                self._share(self._group)
         finally:
             self.origin = None
             self._counts = {own for own in self._counts if own >= count + size}
             setattr(owner, name, int(getattr(owner, name)))
 
+    def _share(self, group: Group) -> None:
+        """A script may test the step on one rank only, and the ranks must skip alike."""
+        most = max(size for (size,) in group.all_gather([len(self._counts)]))
+        padded = [*self._counts, *[-1] * (most + 1 - len(self._counts))]
+        self._counts = {own for row in group.all_gather(padded) for own in row}
+
     def note(self, count: int, bound: float) -> None:
         """Note the steps on both sides of a number with which this count was compared."""
-        if self.origin is not None and count < bound < math.inf:
+        if self.origin is not None and count < bound < MOST_STEPS:
             near = range(math.ceil(bound) - 1, math.floor(bound) + 2)
             self._counts.update(self.origin + own - count for own in near)
 

@@ -51,7 +51,7 @@ class StateClock:
         self._beginning: Phase | None = None
         self._buffers: dict[str, Tensor] = {}  # at that beginning
         self._is_placed = False
-        self._milestones = Milestones()
+        self._milestones = Milestones(self._learner.group)
         self._repeats = Repeats()
         self.is_repeated = False
         learner.adapter.passes_epochs = bool(self._steps)
@@ -112,12 +112,12 @@ class StateClock:
             every = (state.logging_steps, state.eval_steps, state.save_steps, self._steps)
             intervals = [*with_tens(step), *((step, int(steps or 0)) for steps in every)]
             lag = landing(max(0, lag), intervals)
-            most = self._milestones.steps_before(step) if self._step_callbacks else lag
+            most = self._milestones.steps_before(step) if self._has_step_callbacks else lag
             is_cut = most < lag
             lag = int(min(lag, most))
             lag -= lag % 2  # so a script that alternates keeps its turns
         step = state.global_step + lag
-        may_have_milestones = lag > 0 and bool(self._step_callbacks)
+        may_have_milestones = lag > 0 and self._has_step_callbacks
         if not self._is_placed and (may_have_milestones or self._misses_an_epoch(step)):
             self._learner.start()
             if not goes_back:
@@ -135,10 +135,17 @@ class StateClock:
         plain = TrainerCallback.on_step_begin
         return [own for own in callbacks if type(own).on_step_begin is not plain]
 
+    @functools.cached_property
+    def _has_step_callbacks(self) -> bool:
+        """Whether any rank has some. All ranks ask at the same step."""
+        has_any = bool(self._step_callbacks)
+        group = self._learner.group
+        return has_any if group is None else any(row[0] for row in group.all_gather([has_any]))
+
     def _pass_milestones(self, step: int) -> None:
         """Tell them of the steps before this one at which they change the script's course."""
         state = self._state
-        milestones = self._milestones = Milestones()
+        milestones = self._milestones = Milestones(self._learner.group)
         while (missed := state.global_step + milestones.steps_before(state.global_step)) < step:
             self._go_to(int(missed))
             with milestones.step(state, "global_step", 1, may_look=True):

@@ -12,7 +12,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
+from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.clock.landing import NEAR
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.loops.trainer_return import OF_LIGHTNING, PLAIN, TRAINED, Slot
@@ -45,10 +47,11 @@ class Repeats:
         if lag > 0 and self._phase is None:
             return False
         before = self._phase
-        self._phase = dict(phase)
+        now: dict[Slot, Any] = guarded("whether a step may be repeated", {}, dict, phase)
+        self._phase = now
         is_turn = before is None
         if before is not None and not self._was_repeated:
-            changed = {slot for slot, value in self._phase.items() if before.get(slot) != value}
+            changed = {slot for slot, value in now.items() if before.get(slot) != value}
             usual = set.intersection(*self._changes) if self._changes else set()
             is_turn = bool(changed - usual)
             self._changes.append(changed)
@@ -77,6 +80,6 @@ def phase_of(
 def _sign_of(value: Any) -> Any:
     if isinstance(value, PLAIN):
         return value
-    if isinstance(value, Tensor):
+    if isinstance(value, Tensor) and not is_lazy(value):
         return id(value), 0 if value.is_inference() else value._version
     return len(value) if isinstance(value, list | dict | set) else id(value)

@@ -89,7 +89,7 @@ class TrainerClock:
         is_ahead = shown is None and learner.saved_position() > self.step
         self.scheduled_until = learner.saved_position() if is_ahead else 0
         self.by_hand = RatesByHand(trainer, bool(learner.saved_notes().get(BY_HAND)))
-        self._milestones = Milestones()
+        self._milestones = Milestones(self._learner.group)
         self._may_look = False  # for them, in the present step
         self._repeats = Repeats()
         self._before_skip: BeforeSkip | None = None  # of the present step, if rates were set
@@ -461,6 +461,6 @@ class TrainerClock:
         self._logged_until = max(self._logged_until, self.step)
         self.step = self._dropped = self.scheduled_until = 0
         self.by_hand = RatesByHand(self._trainer, were_set=False)
-        self._milestones = Milestones()
+        self._milestones = Milestones(self._learner.group)
         self._has_trained = False
         self.has_moved = True
