@@ -1,7 +1,7 @@
 """Keeps a fast Trainer from making a step again in which its script has changed course.
 
-Hooks such as `if global_step == 500: self.weight += 0.1` would act twice. So once a Trainer has had
-to repeat a step, it notes the script's phase after each one. If a step has changed something that
+Hooks such as `if global_step == 500: self.weight += 0.1` would act twice. So while a Trainer has to
+repeat steps, it notes the script's phase after each one. If a step has changed something that
 the two steps before it have not both changed, the Trainer goes on, and repeats a later step.
 """
 
@@ -19,8 +19,11 @@ from dd_lightning.learner.clock.landing import NEAR
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.loops.trainer_return import OF_LIGHTNING, PLAIN, TRAINED, Slot
 from dd_lightning.learner.optimizers import as_number
+from dd_lightning.learner.state.copies import OF_TORCH
 
 MOST_AHEAD = NEAR // 2  # steps; a Trainer that is further ahead repeats any step
+QUIET_STEPS = 100  # in a row that were not ahead, after which the phase is no longer noted
+OF_FRAMEWORKS = OF_TORCH.union(OF_LIGHTNING)
 
 
 class Repeats:
@@ -30,6 +33,7 @@ class Repeats:
         self._phase: dict[Slot, Any] | None = None
         self._changes: deque[set[Slot]] = deque(maxlen=2)  # in the last steps that were new
         self._was_repeated = False
+        self._quiet_steps = QUIET_STEPS
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), ()
@@ -44,7 +48,9 @@ class Repeats:
             is_last: the training would end with it.
             phase: `phase_of` the script, which is read only if it matters.
         """
-        if lag > 0 and self._phase is None:
+        self._quiet_steps = self._quiet_steps + 1 if lag > 0 else 0
+        if self._quiet_steps > QUIET_STEPS:
+            self._phase = None
             return False
         before = self._phase
         now: dict[Slot, Any] = guarded("whether a step may be repeated", {}, dict, phase)
@@ -66,10 +72,11 @@ def phase_of(
 ) -> Iterator[tuple[Slot, Any]]:
     """Yield what shows a change of a script's course, without waiting for a device."""
     for owner in (*module.modules(), *callbacks):
-        buffers = owner._buffers if isinstance(owner, nn.Module) else {}
-        for name, value in (*vars(owner).items(), *buffers.items()):
-            if name not in OF_LIGHTNING:
-                yield (id(owner), name), _sign_of(value)
+        attributes = vars(owner)
+        for name in attributes.keys() - OF_FRAMEWORKS:
+            yield (id(owner), name), _sign_of(attributes[name])
+        for name, buffer in attributes.get("_buffers", {}).items():
+            yield (id(owner), name), _sign_of(buffer)
     for weight in module.parameters():
         yield (id(weight), TRAINED), weight.requires_grad
     for optimizer in optimizers:
