@@ -106,7 +106,8 @@ class _FitLoop(_Loop):
 
     @property
     def done(self) -> bool:
-        return self._ours.was_ended or (not self._ours.must_go_back and bool(self._plain.done))
+        goes_on = self._ours.must_go_back or self._ours.was_interrupted_at_end
+        return self._ours.was_ended or (not goes_on and bool(self._plain.done))
 
 
 class _EpochLoop(_Loop):
@@ -306,6 +307,12 @@ class TrainerLoops:
     def has_ended(self) -> bool:
         """Whether the run's end or `max_steps` forbids another step."""
         return self._was_ended or 0 < self._trainer.max_steps <= self._trainer.global_step
+
+    @property
+    def was_interrupted_at_end(self) -> bool:
+        """Whether this fit follows an interrupt in the last step. Lightning would skip it, and the
+        learner would lack the last merge, the last validation and the hooks that end a training."""
+        return self._learner.was_interrupted and not self.has_begun and self.has_ended
 
     def end(self) -> None:
         """Stop training before the next step, regardless of `min_steps` and `min_epochs`."""
