@@ -30,8 +30,9 @@ EVERY = 16  # steps between two looks, after as many first ones; a look waits fo
 OF_TORCH = frozenset(vars(nn.Module()))
 FRAMEWORKS = (*PACKAGES, *FABRICS, "torch.", "dd_lightning.", "transformers.", "accelerate.")
 MOST_FRAMES = 4  # of a script's functions, whose variables are looked into
-# By their ids. Learners can be threads, and their models are no copies.
-_TRAINED: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
+# Learners can be threads, and their models are no copies. No tensor is referred to weakly, since
+# torch could not swap it then, as `to` does with sharded ones.
+_MODELS: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueDictionary()
 
 
 class _Copy:
@@ -48,7 +49,7 @@ class _Copy:
         self._source = list(source)
         self._trained = [at for at, tensor in enumerate(source) if tensor.requires_grad][-3:]
         own = self._tensors()
-        self._found = [weakref.ref(tensor) for tensor in own]
+        self._ids = list(map(id, own))
         self._are_equal = list(map(_are_equal, own, source))
         self.first = self.samples()
 
@@ -58,7 +59,7 @@ class _Copy:
         for key in self._keys:
             thing = dict(_contents(thing, is_holder=True)).get(key)
         own = _tensors_of(thing)
-        is_a_learners = any(id(tensor) in _TRAINED for tensor in own)
+        is_a_learners = _is_a_learners(thing)
         return own if _have_same_shapes(own, self._source) and not is_a_learners else []
 
     def samples(self, tensors: Sequence[Tensor] = ()) -> Tensor:
@@ -81,7 +82,7 @@ class _Copy:
         now = self.samples()
         moved = now.dist(self.first)
         left = now.dist(self.samples(self._source))
-        is_in_place = all(found() is tensor for found, tensor in zip(self._found, own, strict=True))
+        is_in_place = self._ids == list(map(id, own))
         return bool(moved < 2 * left if is_in_place else 2 * moved < left)
 
     def take_weights(self, is_average: bool) -> None:
@@ -117,7 +118,7 @@ class Copies:
             variables: values that may be copies, or containers or objects of the script with some.
             shared: the ids of the tensors that are exchanged with the run, and so are no copies.
         """
-        _TRAINED.update({id(own): own for own in model.parameters() if id(own) in shared})
+        _MODELS.update({id(part): part for part in model.modules() if _has_any(part, shared)})
         sources = [
             tensors
             for module in model.modules()
@@ -131,7 +132,7 @@ class Copies:
                 return
             seen[id(thing)] = depth
             own = _tensors_of(thing)
-            if own and not any(id(tensor) in shared or id(tensor) in _TRAINED for tensor in own):
+            if own and not (_is_a_learners(thing) or any(id(tensor) in shared for tensor in own)):
                 source = next((other for other in sources if _is_copy(own, other)), None)
                 if source is not None:
                     self._found.append(_Copy(holder, keys, source))
@@ -171,6 +172,14 @@ def variables_of_script() -> list[Any]:
     own = (at for at in frames if not f"{at.f_globals.get('__name__')}.".startswith(packages))
     nearest = itertools.islice(own, MOST_FRAMES)
     return [value for frame in nearest for value in frame.f_locals.values()]
+
+
+def _has_any(module: nn.Module, ids: Collection[int]) -> bool:
+    return any(id(parameter) in ids for parameter in module.parameters(recurse=False))
+
+
+def _is_a_learners(thing: Any) -> bool:
+    return isinstance(thing, nn.Module) and any(id(part) in _MODELS for part in thing.modules())
 
 
 def _part(tensor: Tensor) -> Tensor:
