@@ -71,6 +71,8 @@ def _within(random: random.Random, hint: Any, meta: msgspec.Meta) -> Any:
     """A value that `meta` allows: drawn again until it does."""
     while True:
         drawn = value(random, hint)
+        if (meta.min_length or 0) > LONGEST and typing.get_origin(hint) is tuple:
+            drawn = tuple(value(random, typing.get_args(hint)[0]) for _ in range(meta.min_length))
         try:
             return msgspec.convert(drawn, typing.Annotated[hint, meta])
         except msgspec.ValidationError:
