@@ -130,8 +130,7 @@ def test_choices_run(run, data, tmp_path):
         *overrides, base=small(algorithm, task, named),
     )  # fmt: skip
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
-    repeated = algorithm == "data_parallel_elastic"  # killed one step after its checkpoint
-    assert max(one["steps"] for one in summary["per_learner"].values()) == STEPS + repeated
+    assert max(one["steps"] for one in summary["per_learner"].values()) == STEPS
     faults = [one for one in read_tape(tmp_path / "run" / "tape.jsonl") if one["event"] == "fault"]
     assert bool(faults) is (chaos not in ("none", "plan"))
 
