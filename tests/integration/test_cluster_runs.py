@@ -20,7 +20,7 @@ import pytest
 from dd_lightning.records import read_tape
 from tests.pages import ROOT
 from tests.slurm_cluster import PREEMPTING, SlurmCluster
-from tests.support.ray_cluster import ray_environment
+from tests.support.ray_cluster import in_a_process_with_ray
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 WAIT_S, RUN_S = 240.0, 600.0
@@ -173,11 +173,10 @@ def test_a_time_limit_and_then_a_dead_node_under_a_learner_over_two(slurm, tmp_p
 
 @pytest.mark.slow
 @pytest.mark.patient
-def test_ray_places_a_learner_anew_when_its_node_dies(tmp_path, monkeypatch) -> None:
+@in_a_process_with_ray
+def test_ray_places_a_learner_anew_when_its_node_dies(tmp_path) -> None:
     from ray.cluster_utils import Cluster
 
-    for name, value in ray_environment(tmp_path).items():
-        monkeypatch.setenv(name, value)
     cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 2})
     try:
         nodes = [cluster.add_node(num_cpus=0, resources={"gpu_node": 1}) for _ in range(3)]

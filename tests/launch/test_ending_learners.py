@@ -15,7 +15,7 @@ from dd_lightning.host.interrupt import Interrupt
 from dd_lightning.launch.clusters.engine import RunProcesses
 from dd_lightning.supervision.ending import end_learners
 from dd_lightning.supervision.processes import Child
-from tests.support.ray_cluster import ray_environment
+from tests.support.ray_cluster import in_a_process_with_ray
 from tests.syncer_process import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
@@ -49,9 +49,8 @@ def test_a_slow_save_outlasts_the_timeout(tmp_path, writer):
 
 
 @pytest.mark.slow
-def test_ray_lets_a_cancelled_learner_save(tmp_path, monkeypatch):
-    for name, value in ray_environment(tmp_path).items():
-        monkeypatch.setenv(name, value)
+@in_a_process_with_ray
+def test_ray_lets_a_cancelled_learner_save(tmp_path):
     import ray
 
     from dd_lightning.launch.clusters.ray_tasks import RayTasks

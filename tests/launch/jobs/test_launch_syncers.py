@@ -23,7 +23,7 @@ from dd_lightning.transport.addresses import Ports, free_pair
 from tests.integration.test_cluster_runs import RUN_S, Launched
 from tests.sites import LOOPBACK, commands
 from tests.slurm_cluster import SlurmCluster
-from tests.support.ray_cluster import ray_environment
+from tests.support.ray_cluster import in_a_process_with_ray
 
 pytestmark = [
     pytest.mark.integration,
@@ -170,11 +170,10 @@ def test_on_slurm_each_is_a_job_that_is_started_again(tmp_path):
     check_the_end(run.folder, 400)
 
 
-def test_on_ray_they_end_with_a_script(tmp_path, monkeypatch):
+@in_a_process_with_ray
+def test_on_ray_they_end_with_a_script(tmp_path):
     from ray.cluster_utils import Cluster
 
-    for name, value in ray_environment(tmp_path).items():
-        monkeypatch.setenv(name, value)
     (script := tmp_path / "train.py").write_text(PROGRAM)
     node = {"num_cpus": 3, "include_dashboard": False, "node_ip_address": "127.0.0.1"}
     cluster = Cluster(initialize_head=True, head_node_args=node)
