@@ -740,7 +740,8 @@ class LearnerHooks(Strategy):
                 if (counter := self._joined.counter) is not None and not self._automatic:
                     state["step"] += counter.step_is_open  # its boundary has not come
                 self._interrupted = state, self._trainer_loops.origin
-                self._second_fit = self._trainer_loops.beginning.second_fit(self._trainer)
+                by_hand = self._trainer_loops.clock.by_hand.were_ever_set
+                self._second_fit = self._trainer_loops.beginning.second_fit(self._trainer, by_hand)
         self._first = self._cuts = self._restored = self._trainer_loops = self._scored = None
         self._may_join, self._beginning = False, None
         if self._learner is not None:

@@ -18,7 +18,7 @@ from dd_lightning.learner.clock.landing import NEAR, Period, landing, with_tens
 from dd_lightning.learner.clock.milestones import Milestones
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.loops.repeats import Repeats, phase_of
-from dd_lightning.learner.loops.trainer_rates import RatesByHand
+from dd_lightning.learner.loops.trainer_rates import RatesByHand, ToldEpochs
 from dd_lightning.learner.loops.trainer_return import RateState, callbacks_of_script
 
 MOST_LISTED = 10_000  # later epochs count as equal in the length of a whole fit
@@ -92,6 +92,7 @@ class TrainerClock:
         self._milestones = Milestones(self._learner.group)
         self._may_look = False  # for them, in the present step
         self._repeats = Repeats()
+        self._told = ToldEpochs(trainer)
         self._before_skip: BeforeSkip | None = None  # of the present step, if rates were set
         self._made: int | None = None  # the position of a step whose last hooks are running
         learner.loop_notes = self._notes
@@ -236,7 +237,7 @@ class TrainerClock:
         is_far = (
             math.isinf(lag) or not self._has_trained or lag > max(NEAR, self._steps_in_epoch(0))
         )
-        if is_far and self._must_show(is_first_batch=not batches):
+        if (is_far or lag > NEAR) and self._must_show(is_first_batch=not batches):
             return Plan(0, is_idle=True)
         if math.isinf(lag) and self._has_trained_in_epoch and most > 0:  # it may still have to save
             return Plan(self._landing(int(most), batches, may_train=False), is_idle=True)
@@ -263,12 +264,12 @@ class TrainerClock:
         return bool(left - ahead <= every)
 
     def _must_show(self, is_first_batch: bool) -> bool:
-        """Return whether a learner that has not trained yet makes the next step idly.
+        """Return whether a learner that is well behind makes the next step idly, and skips none.
 
         Scripts set things up in an epoch's first batch, and manual optimization must show habits.
         """
         if self._has_trained:
-            return False
+            return is_first_batch and not self.is_over
         if not self._is_automatic and self._seen["steps"] < OBSERVED:
             return True
         return is_first_batch and self._learner.adapter.options.start_epoch != "run"
@@ -337,6 +338,7 @@ class TrainerClock:
         """The batch is about to be trained on, in which a script may step its schedulers."""
         if self._rates is None and not self._is_automatic:
             self._rates = RateState(self._trainer)
+            self._told.begin_step()
 
     def skip_epoch(self) -> bool:
         """If the run is beyond the next epoch, count its steps and schedule it, and say so."""
@@ -364,9 +366,11 @@ class TrainerClock:
                 continue
             self._count(self._due("calls", self._batches + size), size, size * is_new)
             for config in configs:
-                due = 0 if config.reduce_on_plateau else self._due(config.scheduler, self._batches)
+                is_counted = not (config.reduce_on_plateau or config.scheduler in self._told)
+                due = self._due(config.scheduler, self._batches) if is_counted else 0
                 for _ in range(due):
                     config.scheduler.step()
+        self._told.skip(steps)
         if steps and self._learner.counter is not None:
             self._learner.rates.schedules.accept_rates()
 
@@ -403,6 +407,7 @@ class TrainerClock:
         if not has_stepped:
             self._dropped += 1
             return
+        self._told.end_step()
         progress = self._loop.batch_progress
         if self._is_automatic or not progress.is_last_batch or not self._seen["steps"]:
             self._seen.update(steps=1, batches=batches, calls=calls)
@@ -427,7 +432,11 @@ class TrainerClock:
         is_last_epoch = trainer.current_epoch + 1 == self.epochs
         is_last = self._steps_to_limit() <= 0 or (is_last_epoch and not self._steps_in_epoch())
         phase = phase_of(trainer.lightning_module, callbacks_of_script(trainer), trainer.optimizers)
-        return self._repeats.after_step(self.lag, is_last, phase, self._learner.group)
+        is_repeated = self._repeats.after_step(self.lag, is_last, phase, self._learner.group)
+        if is_repeated and is_last and not self._is_automatic:  # their hooks have run already
+            for saver in trainer.checkpoint_callbacks:
+                saver._last_global_step_saved = 0
+        return is_repeated
 
     # ------------------------------------------------------------------ going back
 

@@ -147,10 +147,17 @@ class Beginning:
             self._configs = []
             self._sizes = {}
 
-    def second_fit(self, trainer: Any) -> SecondFit:
-        """Return what the next fit needs, since this one is interrupted."""
+    def second_fit(self, trainer: Any, has_set_rates: bool) -> SecondFit:
+        """Return what the next fit needs, since this one is interrupted.
+
+        Args:
+            has_set_rates: the script has changed learning rates or parameter groups by hand.
+        """
         self.release_replaced(trainer)
-        goes_back = self._phase.restoring_later() if self._phase and self._rates is None else None
+        has_changed_optimizers = self._rates is None or has_set_rates
+        goes_back = (
+            self._phase.restoring_later() if self._phase and has_changed_optimizers else None
+        )
         return SecondFit(trainer.current_epoch, goes_back)
 
     def restore(self, trainer: Any) -> None:
@@ -198,7 +205,7 @@ class SecondFit:
             self._phase = Phase(trainer.lightning_module, callbacks_of_script(trainer))
 
     def before_optimizers(self) -> None:
-        """A script that has replaced its optimizers would otherwise make those of a later phase."""
+        """A script that has changed its optimizers would otherwise make those of a later phase."""
         if self._to_first_phase is not None:
             self._to_first_phase()
             self._to_first_phase = None
