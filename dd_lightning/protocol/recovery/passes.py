@@ -202,7 +202,7 @@ class Pass:
         """Return whether the uploads, or after the commit the downloads, need no more waiting.
 
         A source that is much richer than those that are done is awaited while it makes progress.
-        The others get as long again as the first have needed, so a thin link holds nobody up.
+        Once those would make a commit, the others get as long again, so a thin link holds nobody up.
         """
         run = self.run
         for source in self._waiting:
@@ -218,7 +218,7 @@ class Pass:
         if not self._waiting:
             return True
         best = max((self._model_of(source).worth for source in self.done), default=0)
-        if not self.done or (best <= run.lineage.worth and not self.is_committed):
+        if not (self.done if self.is_committed else self._enriching()):
             return False
         if any(worth.is_richer(run, s.member, self._model_of(s), best) for s in self._waiting):
             return False
@@ -255,15 +255,19 @@ class Pass:
 
     def choose(self) -> bool:
         """Keep the complete snapshots that go together. Returns whether they enrich the model."""
+        kept = self._enriching()
+        for learner, source in self.sources.items():
+            if learner not in kept and not source.is_given_up:
+                self.give_up(source)
+        return bool(kept)
+
+    def _enriching(self) -> set[str]:
+        """Return whose complete snapshots go together, if these would enrich the global model."""
         run = self.run
         models = [(source.member, source.frozen) for source in self.done if source.frozen]
         chosen = worth.companions(run, models) if models else []
         is_better = bool(chosen) and worth.is_richer(run, *chosen[0], run.lineage.worth, False)
-        kept = {member.learner for member, _ in chosen} if is_better else set()
-        for learner, source in self.sources.items():
-            if learner not in kept and not source.is_given_up:
-                self.give_up(source)
-        return is_better
+        return {member.learner for member, _ in chosen} if is_better else set()
 
     @property
     def replaces_merged_work(self) -> bool:

@@ -266,7 +266,9 @@ def test_a_checkpoint_before_the_first_round_of_a_restart_keeps_the_thin_links()
     assert list(fleet.core.state()["links"]) == ["1"]
 
 
-@each_seed(quick=2, slow=5, once_failed=[1798962565, 1798962590, 1799417300, 1799417306])
+@each_seed(
+    quick=2, slow=5, once_failed=[1798962565, 1798962590, 1799417300, 1799417306, 1799501701]
+)
 def test_the_account_is_exact_and_nothing_grows_while_links_change_and_machines_fail(
     seed, monkeypatch
 ):
