@@ -202,7 +202,7 @@ class Pass:
         """Return whether the uploads, or after the commit the downloads, need no more waiting.
 
         A source that is much richer than those that are done is awaited while it makes progress.
-        Once those would make a commit, the others get as long again, so a thin link holds nobody up.
+        Once those suffice for a commit, the others get as long again, so no thin link holds it up.
         """
         run = self.run
         for source in self._waiting:
