@@ -9,7 +9,7 @@ from pathlib import Path
 from safetensors import SafetensorError, safe_open
 from transformers.trainer_utils import get_last_checkpoint
 
-from dd_lightning.files import sync_folder
+from dd_lightning.files import PARTIAL, sync_folder
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.checks.guard import guarded
 
@@ -49,7 +49,9 @@ def force_to_disk(folder: Path, step: int) -> None:
     """Force the checkpoint that the Trainer has just written to the disk."""
     checkpoint = folder / f"checkpoint-{step}"
     if checkpoint.is_dir():  # a search for hyperparameters writes elsewhere
-        for path in (*checkpoint.rglob("*"), checkpoint, folder):
+        # Another rank may still be writing its random states, under a name that it then changes.
+        files = [path for path in checkpoint.rglob("*") if path.suffix != PARTIAL]
+        for path in (*files, checkpoint, folder):
             sync_folder(path)
 
 

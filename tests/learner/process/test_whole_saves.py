@@ -87,6 +87,19 @@ def test_links_modes_handles_and_errors_are_as_in_plain_torch(tmp_path):
         torch.save(5, tmp_path / "missing" / "model.pt")
 
 
+@pytest.mark.unit
+def test_hugging_faces_checkpoint_is_synced_while_another_rank_renames(tmp_path, monkeypatch):
+    from dd_lightning.learner.loops import huggingface_checkpoints
+
+    (folder := tmp_path / "checkpoint-5").mkdir()
+    (folder / "optimizer.pt").touch()
+    (folder / "rng_state_1.pth.9c788c28.partial").touch()
+    synced = []
+    monkeypatch.setattr(huggingface_checkpoints, "sync_folder", synced.append)
+    huggingface_checkpoints.force_to_disk(tmp_path, 5)
+    assert synced == [folder / "optimizer.pt", folder, tmp_path]
+
+
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.patient
