@@ -123,15 +123,22 @@ class GraceEstimator:
         safety: share of the slack that is used, 0 to 1 (γ).
         overlap: the budget between snapshot and apply, in inner steps (τ).
         cap_steps: most steps to wait.
+        least_cap_s: the cap, where those steps take less. It is then also the window of every
+            member that may be in time, since so short a lateness varies too much to be predicted.
     """
 
     rule: str
     safety: float
     overlap: int
     cap_steps: float
+    least_cap_s: float = 0.0
     quorum: MovingAverage = field(default_factory=MovingAverage)
     sync: MovingAverage = field(default_factory=MovingAverage)
     spent: MovingAverage = field(default_factory=MovingAverage)
+
+    def cap_s(self, median_step: float) -> float:
+        """Return the longest grace window, in seconds."""
+        return max(self.least_cap_s, self.cap_steps * median_step)
 
     def window(
         self, fastest_step: float | None, median_step: float | None, bounds: list[float | None]
@@ -145,7 +152,9 @@ class GraceEstimator:
         """
         if self.rule == "none" or median_step is None:
             return 0.0
-        cap = self.cap_steps * median_step
+        cap = self.cap_s(median_step)
+        if cap == self.least_cap_s and any(bound is None or bound <= cap for bound in bounds):
+            return cap
         step = median_step if fastest_step is None else fastest_step
         slack = self.overlap * step - (self.quorum.value or 0.0) - (self.sync.value or 0.0)
         paper = min(max(self.safety * slack, 0.0), cap)

@@ -22,9 +22,10 @@ from dd_lightning.algorithm.checks import (
     check_kind,
     refuse,
 )
+from dd_lightning.algorithm.grace import GraceEstimator
 from dd_lightning.algorithm.outer import check_outer
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol.bandwidth.link_plan import is_adaptive
+from dd_lightning.protocol.bandwidth.link_plan import LEAST_GRACE_CAP_S, is_adaptive
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.protocol.defaults.presets import AUTO, PAPER, PRESETS
 from dd_lightning.protocol.messages import Join
@@ -104,7 +105,8 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     grace_safety: Annotated[float, Meta(gt=0, le=1)] = 0.8
     """The grace window may use this share of the time until the merge is due."""
     grace_cap: Annotated[float, Meta(ge=0)] | None = None
-    """The longest grace window, in median steps. `null` means the larger of 2 and H / 6."""
+    """The longest grace window, in median steps. `null` means the larger of 2 and H / 6, and under
+    `lateness` at least 0.15 s."""
     weights: Literal["tokens", "uniform", "proportional", "auto"] | Shares = "tokens"
     """How much each learner counts in a merge: `proportional` to its tokens, by the paper's rule
     `tokens` (tokens² / steps), `uniform`, or by shares such as `{paris: 40, tokyo: 60}`. The last
@@ -195,6 +197,14 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     def grace_cap_steps(self) -> float:
         """`grace_cap`, or its default."""
         return max(2.0, self.sync_every / 6) if self.grace_cap is None else self.grace_cap
+
+    def grace_estimator(self) -> GraceEstimator:
+        """Return a new estimator of the grace window. The default cap allows for a busy machine."""
+        is_default = self.grace_cap is None and self.grace_rule == "lateness"
+        least_s = LEAST_GRACE_CAP_S if is_default else 0.0
+        return GraceEstimator(
+            self.grace_rule, self.grace_safety, self.overlap, self.grace_cap_steps, least_s
+        )
 
     @property
     def has_shares(self) -> bool:

@@ -424,7 +424,7 @@ class Rounds:
         steps = [member.steps.value for member in contributors]
         fastest = min((value for value in steps if value is not None), default=None)
         step_s = median_step(run.training)
-        cap_s = run.grace.cap_steps * (step_s or 0.0)
+        cap_s = run.grace.cap_s(step_s or 0.0)
         bounds = [run.members[one].lateness.bound_within(cap_s) for one in round_.unanswered]
         if slow_ones(run, [run.members[one] for one in round_.unanswered if one in round_.bits]):
             bounds.append(run.links.step_s)  # a head start is exact only to a step

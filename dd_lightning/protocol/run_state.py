@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 
 from msgspec import structs
 
-from dd_lightning.algorithm.grace import GraceEstimator
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.accounts import (
     Account,
@@ -449,12 +448,7 @@ class RunState:
     def _prepare_rounds(self) -> None:
         algorithm = self.config.algorithm
         self.book = RoundBook(algorithm.fragments, algorithm.sync_every)
-        self.grace = GraceEstimator(
-            algorithm.grace_rule,
-            algorithm.grace_safety,
-            algorithm.overlap,
-            algorithm.grace_cap_steps,
-        )
+        self.grace = algorithm.grace_estimator()
 
     @property
     def max_steps(self) -> int | None:

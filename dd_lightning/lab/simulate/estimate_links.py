@@ -27,6 +27,7 @@ from dd_lightning.lab.network.link import (
 from dd_lightning.protocol.bandwidth.link_plan import (
     FULL,
     LATE_SHARE,
+    LEAST_FAR_S,
     LEAST_STRETCH,
     MOST_LEAD,
     PROMPT_SHARE,
@@ -284,7 +285,7 @@ class RoundTimes:
         interval_s = round_interval_s(planned_s, [way.busy_s for way in self.ways], self._quorum)
         arrivals_s = [way.rtt_s + way.up_s * self.full.traffic for way in self.ways]
         nearest_s = min(arrivals_s)
-        far_s = nearest_s + (algorithm.grace_cap_steps - 1) * self._step_s
+        far_s = nearest_s + max(LEAST_FAR_S, (algorithm.grace_cap_steps - 1) * self._step_s)
         for index, way in enumerate(self.ways):
             is_slow = way.slowness > SLOW and algorithm.shares_clock
             up = self._settled(way.up_s, way.recovery_s, interval_s)
@@ -357,7 +358,8 @@ class RoundTimes:
     @property
     def _cap_s(self) -> float:
         algorithm = self._algorithm
-        return 0.0 if algorithm.grace_rule == "none" else self._step_s * algorithm.grace_cap_steps
+        cap_s = algorithm.grace_estimator().cap_s(self._step_s)
+        return 0.0 if algorithm.grace_rule == "none" else cap_s
 
     @property
     def _grace_s(self) -> float:

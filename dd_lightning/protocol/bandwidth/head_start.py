@@ -68,7 +68,7 @@ def longest_answer_s(run: RunState, members: Sequence[Member]) -> float:
     if any(run.links.of(member).up.full_s is None for member in members):
         return math.inf
     usual_s = max(_step_s(member) + _travel_s(run, member) for member in members)
-    return usual_s + run.config.algorithm.grace_cap_steps * run.links.step_s
+    return usual_s + run.grace.cap_s(run.links.step_s)
 
 
 def _lead_s(run: RunState, member: Member) -> float:

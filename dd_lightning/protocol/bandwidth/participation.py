@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dd_lightning.protocol import holding
-from dd_lightning.protocol.bandwidth.link_plan import LEAST_S, MOST_LEAD, Participation
+from dd_lightning.protocol.bandwidth.link_plan import LEAST_FAR_S, MOST_LEAD, Participation
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
 from dd_lightning.protocol.run_state import RunState
 
@@ -25,7 +25,7 @@ def plan(run: RunState, now: float) -> None:
     if not links.fit_allowances(now):
         return
     nearest_s = min(map(links.travel_s, run.in_state(TRAINING, PAUSED)), default=0.0)
-    grace_s = max(2 * LEAST_S, (algorithm.grace_cap_steps - 1) * links.step_s)
+    grace_s = max(LEAST_FAR_S, (algorithm.grace_cap_steps - 1) * links.step_s)
     for member in run.live:
         link = links.of(member)
         travel_s = links.travel_s(member)

@@ -5,6 +5,7 @@ Without it the last learner to finish would be merged alone, and the final model
 
 from __future__ import annotations
 
+from dd_lightning.protocol.bandwidth.links import CLEAR_S
 from dd_lightning.protocol.clock.progress import RunProgress
 from dd_lightning.protocol.layout import first_transfer_s
 from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Member
@@ -74,6 +75,8 @@ class LastMerge(SyncerPlugin):
             return False
         members = [member for member in run.in_state(TRAINING, FINISHING) if not member.released]
         link = links.of(member)
+        if link.full_s * len(run.versions) <= CLEAR_S:  # so short a wait is worth any work
+            return False
         thin = [peer for peer in members if links.part(peer).takes_turns]
         has_every_turn = link.up.allowance.share == link.down.allowance.share == 1
         if 2 * len(thin) > len(members) and has_every_turn:
