@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from itertools import starmap
 from typing import Any
 
 from dd_lightning.protocol.actions import CopyToMirror, WriteCheckpoint
@@ -136,7 +137,7 @@ class Checkpoints:
             return
         if self._is_snapshot_due():
             self._want_snapshot()
-        elif not is_due:
+        elif not is_due or (self._is_torn and now < self._due_s + self.every_s):
             return
         self._due_s = now + self._interval_s()
         self.request()
@@ -144,6 +145,14 @@ class Checkpoints:
     @property
     def _has_news(self) -> bool:
         return self.run.merges > max(0, self.saved_merges)
+
+    @property
+    def _is_torn(self) -> bool:
+        """Whether only some fragments have had their first merge after a recovery. That merge holds
+        all steps since the recovery's snapshots, so the other fragments may lack many."""
+        lineage = self.run.lineage
+        commits = starmap(lineage.is_commit, enumerate(self.run.versions))
+        return lineage.has_grown and any(commits)
 
     def _interval_s(self) -> float:
         """Return the interval for the model's size. Several syncers write at the same time."""
