@@ -39,7 +39,10 @@ def flapping_fleet(seed, monkeypatch):
     return fleet
 
 
-@each_seed(quick=1, slow=20, first=2, once_failed=[1, 12, 21, 28, 31, 1799417387, 1799428272])
+ONCE_FAILED = [1, 12, 21, 28, 31, 1799417387, 1799428272, 1799501840]
+
+
+@each_seed(quick=1, slow=20, first=2, once_failed=ONCE_FAILED)
 def test_no_healthy_learner_goes_unmerged(seed, monkeypatch):
     fleet = flapping_fleet(seed, monkeypatch)
     fleet.hooks.append(MergeJudge(MOST_STEPS * STEP_S))
