@@ -47,6 +47,7 @@ class Schedule:
         ):
             self.run.end_problem("start")
         self._keep_places(now)
+        self._give_way(now)
         while self._next_is_due(now):
             self.opened_s = now
             participation.plan(self.run, now)
@@ -54,6 +55,30 @@ class Schedule:
             self.run.book.hasten(self.run.links.stretch)
             self._keep_places(now)
             self._set_clocks()
+
+    def _give_way(self, now: float) -> None:
+        """Cancel the round that holds up the next one, if all on its roster still wait for their
+        base, while a learner that has come since could answer."""
+        run, book = self.run, self.run.book
+        fragment = book.fragment_of(book.next_round)
+        round_ = book.open.get(fragment)
+        if (
+            round_ is None
+            or round_.received
+            or not (run.links.adapts and book.due(run.clock.value))
+        ):
+            return
+        ready = {
+            member.learner
+            for member in self._able
+            if not participation.awaits_base(run, member, fragment)
+            if not run.links.is_stale(member, fragment)
+        }
+        asked = [run.members[learner] for learner in round_.unanswered]
+        are_behind = all(participation.awaits_base(run, member, fragment) for member in asked)
+        if are_behind and ready.difference(round_.roster):
+            for member in asked:
+                self.rounds.strike(round_, member.learner, now)
 
     @property
     def _able(self) -> list[Member]:

@@ -65,7 +65,7 @@ def longest_answer_s(run: RunState, members: Sequence[Member]) -> float:
 
     Nothing is known of an uplink that is not measured yet, so only the round's timeout bounds it.
     """
-    if any(run.links.of(member).up.full_s is None for member in members):
+    if any(run.links.of(member).up.is_unknown for member in members):
         return math.inf
     usual_s = max(_step_s(member) + _travel_s(run, member) for member in members)
     return usual_s + run.grace.cap_s(run.links.step_s)

@@ -60,7 +60,7 @@ def roster(run: RunState, members: Sequence[Member], number: int, now: float) ->
         if _skips(run, member, fragment, number + member.data_slot, now)
     ]
     asked = {member.learner for member in members} - {member.learner for member in skipped}
-    behind = asked & {member.learner for member in members if _awaits_base(run, member, fragment)}
+    behind = asked & {member.learner for member in members if awaits_base(run, member, fragment)}
     skipped.sort(key=lambda member: (links.is_stale(member, fragment), links.of(member).full_s))
     for member in skipped:  # fresh weights and fast links first
         # A quorum is asked in any case. Stale work is taken only if no better is to come.
@@ -71,7 +71,7 @@ def roster(run: RunState, members: Sequence[Member], number: int, now: float) ->
     return [member for member in members if member.learner in asked]
 
 
-def _awaits_base(run: RunState, member: Member, fragment: int) -> bool:
+def awaits_base(run: RunState, member: Member, fragment: int) -> bool:
     """Whether the learner can answer only after a download, which may queue behind many others."""
     needs_base = not upload_bits(run, member, fragment)
     is_coming = fragment in member.outbox.waiting or fragment in member.outbox.under_way

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dd_lightning.protocol.bandwidth.links import CLEAR_S
 from dd_lightning.protocol.delivery.held_copies import HeldCopies
 from dd_lightning.protocol.layout import SMALL_MODEL
-from dd_lightning.protocol.members import TRAINING, Member
+from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.run_state import RunState
 
 MOST_OVERDUE = 3  # downloads under way, while the oldest takes far longer than it should
@@ -30,15 +30,13 @@ class Downlinks:
     def is_quick(self, member: Member, size: float) -> bool:
         """Whether the downlink can carry every fragment in that size without falling behind.
 
-        It may take longer, or be unmeasured, only if the others' rounds can close without it.
+        A link that was thin a moment ago is not relied on, since rounds may wait for its learner.
         """
-        run = self.run
         down = self.links.of(member).down
-        is_awaited = member.state == TRAINING and 1 < len(run.training) <= run.config.quorum
+        elements = self.run.elements
         if down.full_s is None:
-            return sum(run.elements) <= SMALL_MODEL and not is_awaited
-        most_s = max(self.links.cycle_s, 0.0 if is_awaited else QUICK_S)
-        return down.seconds(size * len(run.elements)) <= most_s
+            return down.is_unknown and sum(elements) <= SMALL_MODEL
+        return down.seconds(size * len(elements)) <= max(self.links.cycle_s, QUICK_S)
 
     def is_busy(self, member: Member, fragment: int, now: float) -> bool:
         """Whether one more download would have to queue. The whole group then skips its turn."""
