@@ -3,7 +3,8 @@
 A *milestone* is a step at which a test such as `global_step == 500` or `global_step < 500` changes
 its outcome. A Trainer that falls behind makes a *watched* step: there its count is an integer
 that notes what it is compared with. It looks again after each milestone, since another branch of
-the script may have other tests. A Trainer that keeps pace is never watched.
+the script may have other tests. A test such as `global_step % 64 == 0` gives an interval, which
+counts as the Trainer's own intervals do. A Trainer that keeps pace is never watched.
 """
 
 from __future__ import annotations
@@ -11,12 +12,14 @@ from __future__ import annotations
 import contextlib
 import math
 import operator
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from itertools import batched, chain
 from numbers import Real
 from typing import Any, Self
 
 from torch.utils._pytree import tree_iter, tree_map_only
 
+from dd_lightning.learner.clock.landing import NEAR
 from dd_lightning.learner.group import Group
 
 MOST_LOOKS = 8  # a test such as `global_step >= self.next_log` has a new milestone at each look
@@ -33,6 +36,7 @@ class Milestones:
     def __init__(self, group: Group | None) -> None:
         self._group = group
         self._counts: set[int] = set()
+        self._intervals: set[tuple[int, ...]] = set()  # what is added to the count, and the divisor
         self._is_look_due = True
         self.looks = 0
         self.origin: int | None = None  # the count with which the watched step has begun
@@ -44,6 +48,10 @@ class Milestones:
         """Return how many steps may be skipped from this count on, if each raises it by `size`."""
         ahead = ((own - count) // size for own in self._counts if own >= count)
         return 0 if self._is_look_due else min(ahead, default=math.inf)
+
+    def intervals(self, count: int, size: int = 1) -> list[tuple[int, int]]:
+        """Return the script's intervals for `landing`, from the step that begins with `count`."""
+        return [(count - size + shift, every) for shift, every in self._intervals]
 
     def is_at(self, count: int, size: int = 1) -> bool:
         """Return whether the step that begins with this count is a milestone."""
@@ -74,9 +82,9 @@ class Milestones:
 
     def _share(self, group: Group) -> None:
         """A script may test the step on one rank only, and the ranks must skip alike."""
-        most = max(size for (size,) in group.all_gather([len(self._counts)]))
-        padded = [*self._counts, *[-1] * (most + 1 - len(self._counts))]
-        self._counts = {own for row in group.all_gather(padded) for own in row}
+        self._counts = set(_of_all_ranks(group, list(self._counts)))
+        numbers = _of_all_ranks(group, list(chain.from_iterable(self._intervals)))
+        self._intervals = set(batched(numbers, 2))
 
     def note(self, count: int, bound: float) -> None:
         """Note the steps on both sides of a number with which this count was compared."""
@@ -84,11 +92,24 @@ class Milestones:
             near = range(math.ceil(bound) - 1, math.floor(bound) + 2)
             self._counts.update(self.origin + own - count for own in near)
 
+    def note_interval(self, count: int, every: int) -> None:
+        """Note the steps at which this count will be a multiple of `every`, unless that is so short
+        that a slow learner could not make them all."""
+        if self.origin is not None and NEAR < every < MOST_STEPS:
+            self._intervals.add(((count - self.origin) % every, every))
+
+
+def _of_all_ranks(group: Group, numbers: Sequence[int]) -> list[int]:
+    """Return the numbers of each rank in turn. None of them is negative."""
+    most = max(size for (size,) in group.all_gather([len(numbers)]))
+    rows = group.all_gather([*numbers, *[-1] * (most + 1 - len(numbers))])
+    return [number for row in rows for number in row if number >= 0]
+
 
 def _noting(compare: Callable[[Any, Any], Any]) -> Callable[[WatchedCount, Any], Any]:
     def method(self: WatchedCount, other: Any) -> Any:
         if isinstance(other, Real) and not isinstance(other, WatchedCount):
-            self.milestones.note(int(self), float(other))
+            self.was_compared(float(other))
         return compare(int(self), other)
 
     return method
@@ -115,6 +136,17 @@ class WatchedCount(int):
     def __sub__(self, other: Any) -> Any:
         return self + -other if type(other) is int else int(self) - other
 
+    def __mod__(self, other: Any) -> Any:
+        if type(other) is not int or self.milestones.origin is None:
+            return int(self) % other
+        remainder = WatchedRemainder(int(self) % other, self.milestones)
+        remainder.division = int(self), other
+        return remainder
+
+    def was_compared(self, bound: float) -> None:
+        """Tell the milestones of a comparison with this number."""
+        self.milestones.note(int(self), bound)
+
     __radd__ = __add__
     __hash__ = int.__hash__
     __eq__ = _noting(operator.eq)
@@ -123,6 +155,20 @@ class WatchedCount(int):
     __le__ = _noting(operator.le)
     __gt__ = _noting(operator.gt)
     __ge__ = _noting(operator.ge)
+
+
+class WatchedRemainder(WatchedCount):
+    """What is left of a watched count. A test of it shows an interval."""
+
+    division: tuple[int, int]  # the count and its divisor
+
+    def __bool__(self) -> bool:
+        return bool(self != 0)
+
+    def was_compared(self, bound: float) -> None:
+        count, every = self.division
+        if 0 <= bound < every:
+            self.milestones.note_interval(count - int(bound), every)
 
 
 def with_plain_counts(value: Any) -> Any:

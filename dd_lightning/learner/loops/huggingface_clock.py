@@ -12,6 +12,7 @@ from typing import Any
 from torch import Tensor
 from transformers import EarlyStoppingCallback, TrainerCallback, TrainerControl
 
+from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.clock.landing import NEAR, landing, with_tens
 from dd_lightning.learner.clock.milestones import Milestones
 from dd_lightning.learner.learner import Learner
@@ -52,6 +53,7 @@ class StateClock:
         self._buffers: dict[str, Tensor] = {}  # at that beginning
         self._is_placed = False
         self._milestones = Milestones(self._learner.group)
+        self._watching = contextlib.ExitStack()  # from a step's beginning to its end
         self._repeats = Repeats()
         self.is_repeated = False
         learner.adapter.passes_epochs = bool(self._steps)
@@ -61,10 +63,10 @@ class StateClock:
         trainer.callback_handler.call_event = self._pass_on
         if "log" not in vars(trainer):
             trainer.log = functools.partial(_log_at_rising_steps, trainer)
-        learner.shown_position = lambda: state.global_step - self._dropped
+        learner.shown_position = lambda: int(state.global_step) - self._dropped
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_beginning": None}
+        return vars(self) | {"_beginning": None, "_watching": contextlib.ExitStack()}
 
     @property
     def _lag(self) -> int:
@@ -83,11 +85,14 @@ class StateClock:
                 self._beginning = Phase(handler.model, filter(_is_taken_back, handler.callbacks))
                 self._buffers = copies_of_buffers(self._learner.epoch_hooks.module)
         elif event == "on_step_begin":
-            with self._milestones.step(state, "global_step", 1, may_look=self._before_step()):
+            may_look = self._before_step()
+            self._watching.enter_context(self._milestones.step(state, "global_step", 1, may_look))
+        elif event == "on_step_end":
+            if self._steps:
+                state.epoch = state.global_step / self._steps
+                control.should_epoch_stop |= state.epoch >= self._epoch + 1
+            with self._watching:
                 return type(handler).call_event(handler, event, args, state, control, **parts)
-        elif event == "on_step_end" and self._steps:
-            state.epoch = state.global_step / self._steps
-            control.should_epoch_stop |= state.epoch >= self._epoch + 1
         elif event == "on_epoch_end":
             if self._steps and not (control.should_epoch_stop or control.should_training_stop):
                 return control
@@ -102,6 +107,7 @@ class StateClock:
     def _before_step(self) -> bool:
         """Go to the step that is made next, and return whether milestones have cut the skip."""
         state = self._state
+        self._watching.close()  # a callback may have stopped an epoch within a step
         self._learner.resume()
         if goes_back := self._lag < -NEAR:
             self._go_back()
@@ -111,7 +117,7 @@ class StateClock:
             step = state.global_step
             every = (state.logging_steps, state.eval_steps, state.save_steps, self._steps)
             intervals = [*with_tens(step), *((step, int(steps or 0)) for steps in every)]
-            lag = landing(max(0, lag), intervals)
+            lag = landing(max(0, lag), intervals + self._milestones.intervals(step))
             most = self._milestones.steps_before(step) if self._has_step_callbacks else lag
             is_cut = most < lag
             lag = int(min(lag, most))
@@ -130,10 +136,13 @@ class StateClock:
 
     @property
     def _step_callbacks(self) -> list[Any]:
-        """The script's callbacks that hear of a step's beginning."""
-        callbacks = filter(_is_taken_back, self._trainer.callback_handler.callbacks)
-        plain = TrainerCallback.on_step_begin
-        return [own for own in callbacks if type(own).on_step_begin is not plain]
+        """The script's callbacks that hear of a step's beginning or end."""
+        return [
+            own
+            for own in filter(_is_taken_back, self._trainer.callback_handler.callbacks)
+            if type(own).on_step_begin is not TrainerCallback.on_step_begin
+            or type(own).on_step_end is not TrainerCallback.on_step_end
+        ]
 
     @functools.cached_property
     def _has_step_callbacks(self) -> bool:
@@ -150,7 +159,12 @@ class StateClock:
             self._go_to(int(missed))
             with milestones.step(state, "global_step", 1, may_look=True):
                 self._tell(self._step_callbacks, "on_step_begin")
-            self._move(1)
+                self._move(1)
+                if self._steps:
+                    state.epoch = state.global_step / self._steps
+                for callback in self._step_callbacks:  # it may need what only a real step leaves
+                    subject = f"the missed steps of {type(callback).__name__}.on_step_end"
+                    guarded(subject, None, self._tell, [callback], "on_step_end")
 
     def _misses_an_epoch(self, step: int) -> bool:
         return bool(self._steps) and self._epoch < step // self._steps

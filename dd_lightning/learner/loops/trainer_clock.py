@@ -289,7 +289,8 @@ class TrainerClock:
         savers = (
             getattr(saver, "_every_n_train_steps", 0) for saver in trainer.checkpoint_callbacks
         )
-        by_steps = [(step, every) for every in savers] + with_tens(step, calls) * may_train
+        of_script = with_tens(step, calls) + self._milestones.intervals(step, calls)
+        by_steps = [(step, every) for every in savers] + of_script * may_train
         logged = (self._loop._batches_that_stepped, trainer.log_every_n_steps)
         found = [landing(lag, by_steps, calls)]
         found.append(landing(lag, [logged] * may_train, 1 if self._is_automatic else size))

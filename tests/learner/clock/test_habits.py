@@ -436,6 +436,7 @@ class HuggingFace:
             def __init__(self):
                 self.halvings = 0
                 self.switches = 0
+                self.stage = 0
 
             def on_epoch_begin(self, arguments, state, control, **parts):
                 script.events.append(round(state.epoch or 0))
@@ -453,12 +454,14 @@ class HuggingFace:
                 self.seen = [state.global_step, state.epoch, self.halvings, first.requires_grad]
                 self.switches += state.global_step == 10 or state.global_step == 31
                 self.seen += [model.beta.item(), first.mean().item() > 50, self.switches]
+                self.seen.append(self.stage)
 
             def on_optimizer_step(self, *arguments, optimizer, **parts):
                 script.rates.append([*self.seen, optimizer.param_groups[0]["lr"]])
 
             def on_step_end(self, arguments, state, control, **parts):
                 assert state.epoch == pytest.approx(state.global_step / BATCHES)
+                self.stage += state.global_step in (27, 55)
 
             def on_log(self, arguments, state, control, **parts):
                 script.logged.append(state.global_step)

@@ -110,6 +110,29 @@ def test_a_missed_milestone_does_not_change_the_runs_weights_again(play, event):
     assert all(abs(noted.phase) < 1 for index in (0, 1) for _, _, noted in run.rates(index))
 
 
+@pytest.mark.parametrize("slowness", [2.0, 3.0])
+def test_a_slow_learner_makes_the_steps_of_any_long_interval(play, slowness):  # noqa: F811
+    class Often(Habit):
+        options = {"max_steps": 200}  # noqa: RUF012
+
+        def batches_of_an_epoch(self):
+            return 200
+
+        def on_train_batch_start(self, *_):
+            if self.global_step % 47 == 46:
+                self.events.append(self.global_step)
+
+        def on_train_batch_end(self, *arguments):
+            if not self.global_step % 32:
+                self.trainer.optimizers[0].param_groups[0]["weight_decay"] /= 2
+                self.events.append(self.global_step)
+            super().on_train_batch_end(*arguments)
+
+    run = play(Often, Events(slowness))
+    assert len(run.rates(1)) < 120
+    assert last_training(run, 1).events == plain_run(Often).events
+
+
 class AddsUp(Habit):
     """None of its hooks may act twice, however it tests the step."""
 
