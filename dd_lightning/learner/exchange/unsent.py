@@ -180,9 +180,9 @@ def _upload(syncer: Attachment, welcome: Welcome, reason: str, stop: SignalStop)
     timeouts = comm.link.config.timeouts
     heard_s = comm.now()
     while not (stop.told or syncer.is_released):
-        if comm.now() > heard_s + timeouts.flush + timeouts.queue_s:
-            break
         if (delivery := comm.next(POLL_S)) is None:
+            if comm.now() > heard_s + timeouts.flush + timeouts.queue_s:
+                break
             continue
         message = delivery.message
         heard_s = comm.now()
@@ -197,6 +197,7 @@ def _upload(syncer: Attachment, welcome: Welcome, reason: str, stop: SignalStop)
         held = syncer.core.join_state(syncer.link.held.data_position)
         if held != syncer.link.held:
             comm.call(syncer.link.finish, held, reason, heard_s)
+        heard_s = comm.now()  # the time of its own work was no silence of the syncer
     return welcome
 
 
