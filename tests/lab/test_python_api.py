@@ -54,6 +54,7 @@ def test_a_rule_sees_stale_work_logs_to_the_tables_and_is_replayed(tmp_path):
     rule = "algorithm.merge={_target_: my_rules.StalenessWeighted}"
     often = ("algorithm.sync_every=2", "algorithm.fragments=2", "trainer.max_steps=60")
     far = ("learners=3", "network=three_continents", "simulate.step_s=0.05")
+    far += ("algorithm.grace_cap=2",)  # so rounds do not wait for the farthest learner
     file = tmp_path / "my_rules.py"
     logged = ('"largest_share", shares.max()', '"oldest", max(context.staleness)')
     file.write_text(file.read_text().replace(*logged))
