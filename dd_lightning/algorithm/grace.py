@@ -123,8 +123,8 @@ class GraceEstimator:
         safety: share of the slack that is used, 0 to 1 (γ).
         overlap: the budget between snapshot and apply, in inner steps (τ).
         cap_steps: most steps to wait.
-        least_cap_s: the cap, where those steps take less. It is then also the window of every
-            member that may be in time, since so short a lateness varies too much to be predicted.
+        least_cap_s: the cap, where those steps take less. So short a lateness varies too much to
+            be predicted, so a member gets all of that time until it has missed several rounds.
     """
 
     rule: str
@@ -140,6 +140,13 @@ class GraceEstimator:
         """Return the longest grace window, in seconds."""
         return max(self.least_cap_s, self.cap_steps * median_step)
 
+    def bound_of(self, lateness: Lateness, median_step: float) -> float | None:
+        """Return for how long a round should wait for a member; None if that is unknown."""
+        cap = self.cap_s(median_step)
+        bound = lateness.bound_within(cap)
+        is_noise = cap == self.least_cap_s and lateness.missed < PROBE_AFTER[0]
+        return max(bound, cap) if is_noise and bound is not None else bound
+
     def window(
         self, fastest_step: float | None, median_step: float | None, bounds: list[float | None]
     ) -> float:
@@ -148,13 +155,11 @@ class GraceEstimator:
         Args:
             fastest_step: ξ_step of the fastest contributor at the quorum.
             median_step: median over training learners of ξ_step.
-            bounds: `Lateness.bound` of every member of the roster still to contribute.
+            bounds: `bound_of` every member of the roster still to contribute.
         """
         if self.rule == "none" or median_step is None:
             return 0.0
         cap = self.cap_s(median_step)
-        if cap == self.least_cap_s and any(bound is None or bound <= cap for bound in bounds):
-            return cap
         step = median_step if fastest_step is None else fastest_step
         slack = self.overlap * step - (self.quorum.value or 0.0) - (self.sync.value or 0.0)
         paper = min(max(self.safety * slack, 0.0), cap)

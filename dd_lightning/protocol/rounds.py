@@ -424,8 +424,8 @@ class Rounds:
         steps = [member.steps.value for member in contributors]
         fastest = min((value for value in steps if value is not None), default=None)
         step_s = median_step(run.training)
-        cap_s = run.grace.cap_s(step_s or 0.0)
-        bounds = [run.members[one].lateness.bound_within(cap_s) for one in round_.unanswered]
+        missing = [run.members[one].lateness for one in round_.unanswered]
+        bounds = [run.grace.bound_of(lateness, step_s or 0.0) for lateness in missing]
         if slow_ones(run, [run.members[one] for one in round_.unanswered if one in round_.bits]):
             bounds.append(run.links.step_s)  # a head start is exact only to a step
         round_.grace_s = run.grace.window(fastest, step_s, bounds)

@@ -69,6 +69,7 @@ def run_and_estimate(overrides, data, tmp_path):
 
 def test_each_remedy_of_the_estimate_gets_a_far_learner_merged(data, tmp_path):
     far = ["learners=3", "network=three_continents", "network.bandwidth_scale=0.01"]
+    far += ["network.links.us_east-ap_northeast.rtt_ms=200"]  # more than a round waits
     far += ["algorithm.codec=int4", "simulate.start=together"]
     run, found, _ = run_and_estimate(far, data, tmp_path / "int4")
     assert run["per_learner"]["2"]["tokens_merged"] < 0.15 * run["per_learner"]["2"]["tokens"]

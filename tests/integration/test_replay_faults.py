@@ -251,6 +251,7 @@ def test_a_learner_that_waited_for_room_is_replayed(capsys, simulate, monkeypatc
 def test_two_lives_of_a_learner_are_merged_in_one_round(capsys, simulate):
     folder, _ = simulate(
         "trainer.max_steps=40",
+        "algorithm.grace_cap=2",  # so that its last upload waits for a round at the kill
         OWN,
         *plan(
             "kind: partition, target: 0, at_s: 0.3, seconds: 5", "kind: kill, target: 1, at_s: 2.9"
