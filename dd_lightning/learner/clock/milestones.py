@@ -40,6 +40,7 @@ class Milestones:
         self._is_look_due = True
         self.looks = 0
         self.origin: int | None = None  # the count with which the watched step has begun
+        self.passed = 0.0  # the highest bound that a watched count had reached, for who resets it
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (None,)
@@ -52,6 +53,10 @@ class Milestones:
     def intervals(self, count: int, size: int = 1) -> list[tuple[int, int]]:
         """Return the script's intervals for `landing`, from the step that begins with `count`."""
         return [(count - size + shift, every) for shift, every in self._intervals]
+
+    def look_again(self) -> None:
+        """Have the next step watched, since it runs hooks that the earlier ones did not."""
+        self._is_look_due = True
 
     def is_at(self, count: int, size: int = 1) -> bool:
         """Return whether the step that begins with this count is a milestone."""
@@ -88,7 +93,9 @@ class Milestones:
 
     def note(self, count: int, bound: float) -> None:
         """Note the steps on both sides of a number with which this count was compared."""
-        if self.origin is not None and count < bound < MOST_STEPS:
+        if self.origin is not None and bound <= count:
+            self.passed = max(self.passed, bound)
+        elif self.origin is not None and bound < MOST_STEPS:
             near = range(math.ceil(bound) - 1, math.floor(bound) + 2)
             self._counts.update(self.origin + own - count for own in near)
 

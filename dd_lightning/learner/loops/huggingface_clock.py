@@ -12,7 +12,6 @@ from typing import Any
 from torch import Tensor
 from transformers import EarlyStoppingCallback, TrainerCallback, TrainerControl
 
-from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.clock.landing import NEAR, landing, with_tens
 from dd_lightning.learner.clock.milestones import Milestones
 from dd_lightning.learner.learner import Learner
@@ -54,6 +53,7 @@ class StateClock:
         self._is_placed = False
         self._milestones = Milestones(self._learner.group)
         self._watching = contextlib.ExitStack()  # from a step's beginning to its end
+        self._missed = range(0)  # the steps before the present one, if that is the first
         self._repeats = Repeats()
         self.is_repeated = False
         learner.adapter.passes_epochs = bool(self._steps)
@@ -91,8 +91,11 @@ class StateClock:
             if self._steps:
                 state.epoch = state.global_step / self._steps
                 control.should_epoch_stop |= state.epoch >= self._epoch + 1
+            self._milestones.passed = 0
             with self._watching:
-                return type(handler).call_event(handler, event, args, state, control, **parts)
+                control = type(handler).call_event(handler, event, args, state, control, **parts)
+            self._end_missed_steps()
+            return control
         elif event == "on_epoch_end":
             if self._steps and not (control.should_epoch_stop or control.should_training_stop):
                 return control
@@ -105,7 +108,7 @@ class StateClock:
             return type(handler).call_event(handler, event, args, state, control, **parts)
 
     def _before_step(self) -> bool:
-        """Go to the step that is made next, and return whether milestones have cut the skip."""
+        """Go to the step that is made next, and return whether it may be watched."""
         state = self._state
         self._watching.close()  # a callback may have stopped an epoch within a step
         self._learner.resume()
@@ -128,7 +131,10 @@ class StateClock:
             self._learner.start()
             if not goes_back:
                 self._learner.hold_weights()
-            self._pass_milestones(step)
+            self._missed = range(state.global_step, step) if may_have_milestones else range(0)
+            self._milestones = self._pass_milestones(step, "on_step_begin", self._go_to)
+            self._milestones.look_again()
+            is_cut = True
         self._is_placed = True
         self._go_to(step)
         self._learner.epoch_hooks.undo()
@@ -151,20 +157,43 @@ class StateClock:
         group = self._learner.group
         return has_any if group is None else any(row[0] for row in group.all_gather([has_any]))
 
-    def _pass_milestones(self, step: int) -> None:
+    def _pass_milestones(self, step: int, event: str, go_to: Callable[[int], None]) -> Milestones:
         """Tell them of the steps before this one at which they change the script's course."""
         state = self._state
-        milestones = self._milestones = Milestones(self._learner.group)
+        milestones = Milestones(self._learner.group)
         while (missed := state.global_step + milestones.steps_before(state.global_step)) < step:
-            self._go_to(int(missed))
+            go_to(int(missed))
             with milestones.step(state, "global_step", 1, may_look=True):
-                self._tell(self._step_callbacks, "on_step_begin")
-                self._move(1)
-                if self._steps:
-                    state.epoch = state.global_step / self._steps
-                for callback in self._step_callbacks:  # it may need what only a real step leaves
-                    subject = f"the missed steps of {type(callback).__name__}.on_step_end"
-                    guarded(subject, None, self._tell, [callback], "on_step_end")
+                self._tell(self._step_callbacks, event)
+            self._move(1)
+        return milestones
+
+    def _end_missed_steps(self) -> None:
+        """Make up for `on_step_end` of the missed steps, if the first step has tested for one.
+
+        Other scripts hear only of real steps, which they may count, or whose results they read.
+        """
+        missed = self._missed
+        self._missed = range(0)
+        if not missed:
+            return
+        is_tested = max(1, missed.start) < self._milestones.passed
+        if (group := self._learner.group) is not None:
+            is_tested = any(row[0] for row in group.all_gather([is_tested]))
+        if is_tested and not self._learner.has_finished:
+            step = self._state.global_step
+            self._learner.hold_weights()
+            self._show(missed.start + 1)
+            self._pass_milestones(missed.stop + 1, "on_step_end", self._show)
+            self._show(step)
+            self._learner.epoch_hooks.undo()
+            self._milestones.look_again()
+
+    def _show(self, step: int) -> None:
+        """Put `global_step` and `epoch` at this step."""
+        self._move(step - self._state.global_step)
+        if self._steps:
+            self._state.epoch = step / self._steps
 
     def _misses_an_epoch(self, step: int) -> bool:
         return bool(self._steps) and self._epoch < step // self._steps
@@ -200,9 +229,7 @@ class StateClock:
             state.epoch = float(self._epoch)
             self._call("on_epoch_end")
             self._call("on_epoch_begin")
-        self._move(step - state.global_step)
-        if self._steps:
-            state.epoch = step / self._steps
+        self._show(step)
 
     def _go_back(self) -> None:
         """Begin the first epoch again, and forget a best score that the rollback has undone."""

@@ -418,6 +418,7 @@ class HuggingFace:
 
     def __init__(self, machine=None):
         self.machine, self.rates, self.events, self.logged = machine, [], [], []
+        self.stages = []
 
     @property
     def made(self):
@@ -454,9 +455,9 @@ class HuggingFace:
                 self.seen = [state.global_step, state.epoch, self.halvings, first.requires_grad]
                 self.switches += state.global_step == 10 or state.global_step == 31
                 self.seen += [model.beta.item(), first.mean().item() > 50, self.switches]
-                self.seen.append(self.stage)
 
             def on_optimizer_step(self, *arguments, optimizer, **parts):
+                script.stages.append((self.seen[0], self.stage))
                 script.rates.append([*self.seen, optimizer.param_groups[0]["lr"]])
 
             def on_step_end(self, arguments, state, control, **parts):
@@ -501,6 +502,9 @@ def test_hugging_faces_trainer_has_the_runs_steps_and_epochs(play, event, tmp_pa
             assert seen == pytest.approx(plain.rates[seen[0]]), learner
         training = last_training(run, learner)
         assert training.last_step == STEPS and training.logged == sorted(training.logged)
+        # Only a real step shows what `on_step_end` tests, so the first after a jump may lag.
+        assert len(set(training.stages) - set(plain.stages)) <= (learner or "back" in event)
+        assert training.stages[-1] in plain.stages
         assert len(training.losses) > 2
         assert training.losses == pytest.approx([1] * len(training.losses))
     if event == "rolled back":
