@@ -63,12 +63,12 @@ class Direction:
     arrived_s: float = -math.inf  # when the last payload came through
     samples: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES))
     better: list[Allowance] = field(default_factory=list)  # what would have fitted in recent rounds
-    was_doubted: bool = False  # it has been thin, and its measurements were dropped for new ones
+    thin_in: float = -math.inf  # the last round in which it was thin
 
     @property
     def is_unknown(self) -> bool:
-        """Whether it has never been measured."""
-        return self.full_s is None and not self.was_doubted
+        """Whether it has never been measured, as opposed to being measured anew."""
+        return self.full_s is None and self.thin_in == -math.inf
 
     def allow(self, fitting: Allowance, patience: int) -> None:
         """Move the allowance toward `fitting`, the most traffic that the link can carry now.
@@ -336,11 +336,12 @@ class Links:
                 (link.up, 0.0),
                 (link.down, self._least_down_s(member, now)),
             ):
+                if self.is_thin(direction):
+                    direction.thin_in = run.book.next_round
                 # So short a transfer may be all overhead, which looks larger the fewer bits it has.
                 is_doubtful = self.is_thin(direction) and direction.turn_s <= 2 * LEAST_S
                 if is_doubtful and run.book.next_round % (RETRY_CYCLES * len(run.versions)) == 0:
                     direction.allowance = self.full
-                    direction.was_doubted = True
                     direction.full_s = None
                     direction.samples.clear()
                 full_s = max(least_s, direction.seconds(1))

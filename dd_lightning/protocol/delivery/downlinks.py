@@ -9,10 +9,11 @@ from __future__ import annotations
 from dd_lightning.protocol.bandwidth.links import CLEAR_S
 from dd_lightning.protocol.delivery.held_copies import HeldCopies
 from dd_lightning.protocol.layout import SMALL_MODEL
-from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.members import TRAINING, Member
 from dd_lightning.protocol.run_state import RunState
 
 MOST_OVERDUE = 3  # downloads under way, while the oldest takes far longer than it should
+STEADY_CYCLES = 3  # merges of each fragment, after which a link that was thin is relied on
 QUICK_S = 10.0  # so long the exact model may take to download, however short the run's steps are
 
 
@@ -30,12 +31,15 @@ class Downlinks:
     def is_quick(self, member: Member, size: float) -> bool:
         """Whether the downlink can carry every fragment in that size without falling behind.
 
-        A link that was thin a moment ago is not relied on, since rounds may wait for its learner.
+        A link that was thin a moment ago is not relied on, if rounds may wait for its learner.
         """
         down = self.links.of(member).down
         elements = self.run.elements
+        was_thin = self.run.book.next_round - down.thin_in <= STEADY_CYCLES * len(elements)
+        if was_thin and member.state == TRAINING and not member.apart:
+            return False
         if down.full_s is None:
-            return down.is_unknown and sum(elements) <= SMALL_MODEL
+            return sum(elements) <= SMALL_MODEL
         return down.seconds(size * len(elements)) <= max(self.links.cycle_s, QUICK_S)
 
     def is_busy(self, member: Member, fragment: int, now: float) -> bool:

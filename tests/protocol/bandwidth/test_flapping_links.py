@@ -39,7 +39,7 @@ def flapping_fleet(seed, monkeypatch):
     return fleet
 
 
-ONCE_FAILED = [1, 12, 21, 28, 31, 122, 1799417387, 1799428272, 1799501840]
+ONCE_FAILED = [1, 12, 21, 28, 31, 122, 1799417387, 1799428272, 1799501840, 1799513075]
 
 
 @each_seed(quick=1, slow=20, first=2, once_failed=ONCE_FAILED)
