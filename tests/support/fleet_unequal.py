@@ -2,6 +2,7 @@
 `tests/support/token_judge.py`."""
 
 import random
+from functools import partial
 from dataclasses import replace
 
 import torch
@@ -138,10 +139,20 @@ class Unequal(Churn):
         self.syncer.full_until_s = self.now + seconds
 
     def take_over(self, after_s, *back_after_s):
-        """Only the first checkpoint is in the mirror, and each site gets its new file by hand."""
+        """Only the first checkpoint is in the mirror, and each site gets its new file by hand.
+
+        A site that had finished is started again, since its work was lost with the folder.
+        """
         self.lose_folder(0, after_s, 1000)
         for site, seconds in enumerate(back_after_s):
             self.cut_link(site, after_s + seconds)
+            machine = self.sites[site]
+            if machine.life.ended and machine.life.position == self.steps:
+                self.at(self.now + after_s + seconds, partial(self._start_again, site, machine))
+
+    def _start_again(self, site, machine, _):
+        if self.sites[site] is machine and machine.life.ended:
+            self.start(site, machine.spec)
 
     def tokens_of(self, site):
         return min(one[site].item() for one in self.syncer.theta)

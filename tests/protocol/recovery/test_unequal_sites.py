@@ -260,7 +260,7 @@ def test_drawn_fleets_of_unequal_sites_under_a_budget(seed):
     run.run().check()
 
 
-@each_seed(quick=1, slow=10, once_failed=[1798962600, 1799032610, 1799100004])
+@each_seed(quick=1, slow=10, once_failed=[1798962600, 1799032610, 1799100004, 1799512972])
 def test_drawn_fleets_of_unequal_sites(seed):
     run = drawn_unequal(seed)
     print(run.plan)
