@@ -2,8 +2,8 @@
 `tests/support/token_judge.py`."""
 
 import random
-from functools import partial
 from dataclasses import replace
+from functools import partial
 
 import torch
 from msgspec import structs
