@@ -40,7 +40,7 @@ class Milestones:
         self._is_look_due = True
         self.looks = 0
         self.origin: int | None = None  # the count with which the watched step has begun
-        self.passed = 0.0  # the highest bound that a watched count had reached, for who resets it
+        self.passed = 0.0  # the highest number of a comparison that was not above the count
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (None,)
@@ -165,7 +165,7 @@ class WatchedCount(int):
 
 
 class WatchedRemainder(WatchedCount):
-    """What is left of a watched count. A test of it shows an interval."""
+    """The result of `count % divisor`. A comparison of it tells the milestones of an interval."""
 
     division: tuple[int, int]  # the count and its divisor
 

@@ -53,7 +53,7 @@ class StateClock:
         self._is_placed = False
         self._milestones = Milestones(self._learner.group)
         self._watching = contextlib.ExitStack()  # from a step's beginning to its end
-        self._missed = range(0)  # the steps before the present one, if that is the first
+        self._missed = range(0)  # the steps that a late learner has skipped, until its first ends
         self._repeats = Repeats()
         self.is_repeated = False
         learner.adapter.passes_epochs = bool(self._steps)

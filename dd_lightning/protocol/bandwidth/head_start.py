@@ -63,7 +63,7 @@ def asked_at(run: RunState, member: Member, answers_s: float) -> float:
 def longest_answer_s(run: RunState, members: Sequence[Member]) -> float:
     """Return how long these learners may take to answer a pull, with the longest grace window.
 
-    Nothing is known of an uplink that is not measured yet, so only the round's timeout bounds it.
+    Nothing is known of an uplink that was never measured, so only the round's timeout bounds it.
     """
     if any(run.links.of(member).up.is_unknown for member in members):
         return math.inf
