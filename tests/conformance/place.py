@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,7 +25,7 @@ from tests.conformance.ranks import RANKS, leads
 from tests.conformance.runs import ADDRESS
 from tests.conformance.sharding import in_full, sharded, whole
 from tests.memory_syncer import memory_syncers
-from tests.trainers import QUIET, loader
+from tests.trainers import QUIET, WAIT_S, loader, own_step
 
 WAITING = {"preset": "diloco", "outer": {"lr": 1.0, "momentum": 0.0}}
 
@@ -137,11 +138,36 @@ def run_in_rank(name: str, inner: str, folder: str) -> None:
         scenario.run(Place(inner, syncer, Path(folder), RANKS, leads()))
 
 
+class BeginInStep(pl.Callback):
+    """Keeps learners "0" and "1" together for their first steps, across processes.
+
+    A tiny run ends within a second. A learner that stalls for so long on a busy machine would be
+    moved to the end of its schedule, before the step that its scenario is about.
+    """
+
+    STEPS = 30
+
+    def __init__(self, folder: Path, learner: int) -> None:
+        self.marks = str(folder / "learner-{}-step-{}")
+        self.learner = learner
+
+    def on_train_batch_start(self, trainer: pl.Trainer, *_: Any) -> None:
+        step = own_step(trainer)
+        if not 0 <= step < self.STEPS:
+            return
+        Path(self.marks.format(self.learner, step)).touch()
+        deadline = time.monotonic() + WAIT_S
+        while not Path(self.marks.format(1 - self.learner, step)).exists():
+            assert time.monotonic() < deadline, f"the other learner does not reach step {step}"
+            time.sleep(0.001)
+
+
 def fit_in_rank(kind: type, inner: str, folder: str, address: str, batches: int) -> bool:
     """Learner "0" of a run with a syncer at `address`; whether it ends with finite weights."""
     place = Place(inner, None, Path(folder), RANKS, leads(), lambda: address)
     module = place.module(kind)
-    place.trainer().fit(module, place.samples(0, batches))
+    trainer = place.trainer(callbacks=[BeginInStep(place.folder, 0)])
+    trainer.fit(module, place.samples(0, batches))
     return is_finite(module)
 
 

@@ -18,7 +18,7 @@ from dd_lightning.learner.monitor import DecoupledDiLoCoMonitor
 from tests.conformance.feature import samples
 from tests.conformance.live_syncer import LiveSyncer
 from tests.conformance.observing import checkpoint, exponential
-from tests.conformance.place import Place, config, fit_in_rank, is_finite, values
+from tests.conformance.place import BeginInStep, Place, config, fit_in_rank, is_finite, values
 from tests.conformance.ranks import Ranks
 from tests.trainers import QUIET, Regression, assert_equal, own_step, run_threads
 
@@ -127,7 +127,8 @@ def for_group(inner, ranks, folder, kind, other):
             finite = ranks.run(fit_in_rank, kind, inner, str(folder), running.address, 120)
             assert kind is Poisoned or finite == [True, True]
 
-        run_threads(group, lambda: single.trainer("1").fit(other(), single.samples(1, 120)))
+        trainer = single.trainer("1", callbacks=[BeginInStep(folder, 1)])
+        run_threads(group, lambda: trainer.fit(other(), single.samples(1, 120)))
     assert_stayed(running, *(("1", "0") if kind is Poisoned else ("0", "1")))
 
 
