@@ -236,10 +236,12 @@ class RunProgress:
             self._count_what_is_missed(reached - run.progress, voters[0])
             run.progress = reached
         # A learner that comes to set the pace later must go on from about where the run is.
+        # The steps of a small one do not make up for a pause of the large ones.
         for member in stepped:
-            least = run.progress - self.speed.tolerance(member)
-            most = run.progress + self.speed.tolerance(member) + self.speed.bunch
-            member.pace.lead = min(max(member.pace.lead or 0, least), most)
+            tolerance = self.speed.tolerance(member)
+            ahead = self.speed.slack if self.speed.is_small(member) else tolerance
+            most = run.progress + ahead + self.speed.bunch
+            member.pace.lead = min(max(member.pace.lead or 0, run.progress - tolerance), most)
 
     def _measure_speed(self, voters: Sequence[Member], sizes: list[Size], now: float) -> None:
         """Derive the run's step time and token rate from the learners that set its pace."""

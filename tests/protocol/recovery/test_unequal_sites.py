@@ -77,6 +77,12 @@ def test_after_the_bound_the_large_site_replaces_merged_work_which_is_kept(is_fu
         assert run.said([f"kept as the checkpoint of step {kept[0]['state']['progress']},"])
 
 
+def test_small_sites_do_not_use_up_the_schedule_while_the_large_site_pauses():
+    run = Unequal([LARGE, SMALL], steps=400).run(40)
+    run.pause(0, 100)
+    assert status(run.run(135))["progress"] < 50
+
+
 def test_a_large_site_that_was_only_cut_off_brings_its_tokens():
     run = Unequal([LARGE, SMALL], steps=160).run(20)
     run.cut_link(0, 100)
@@ -260,7 +266,10 @@ def test_drawn_fleets_of_unequal_sites_under_a_budget(seed):
     run.run().check()
 
 
-@each_seed(quick=1, slow=10, once_failed=[1798962600, 1799032610, 1799100004, 1799512972])
+ONCE_FAILED = [1798962600, 1799032610, 1799100004, 1799512916, 1799512972]
+
+
+@each_seed(quick=1, slow=10, once_failed=ONCE_FAILED)
 def test_drawn_fleets_of_unequal_sites(seed):
     run = drawn_unequal(seed)
     print(run.plan)
