@@ -153,7 +153,7 @@ class BeginInStep(pl.Callback):
 
     def on_train_batch_start(self, trainer: pl.Trainer, *_: Any) -> None:
         step = own_step(trainer)
-        if not 0 <= step < self.STEPS:
+        if not 0 < step < self.STEPS:  # before its first step, a learner may owe the first weights
             return
         Path(self.marks.format(self.learner, step)).touch()
         deadline = time.monotonic() + WAIT_S
