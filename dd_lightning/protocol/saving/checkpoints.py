@@ -135,7 +135,7 @@ class Checkpoints:
         is_due = now >= self._due_s and run.merges >= self._due_merges and self._has_news
         if self.write.in_flight or self._is_snapshot_wanted:
             return
-        if self._is_snapshot_due():
+        if self._is_snapshot_due() and not self._is_torn:
             self._want_snapshot()
         elif not is_due or (self._is_torn and now < self._due_s + self.every_s):
             return

@@ -276,6 +276,14 @@ def test_drawn_fleets_of_unequal_sites(seed):
     run.run().check()
 
 
+def test_a_checkpoint_that_is_kept_for_good_has_fragments_of_about_one_step():
+    run = Unequal([LARGE, LARGE], steps=140, keep_every_tokens=2000).run(20)
+    run.restart_syncer(0, 60)
+    kept = [one["theta"] for one in run.run().syncer.saves if "snapshot" in one["state"]]
+    steps = [[weights[0].item() / 1000 for weights in theta] for theta in kept]
+    assert max(max(held) - min(held) for held in steps) <= 2 * run.sync_every
+
+
 def test_a_slow_survivor_is_not_said_to_lack_the_steps_that_its_schedule_skips():
     run = Unequal([LARGE, (1000, 3.0)], steps=600, parameters=10**9).run(40)
     run.restart_syncer(0, 400)
