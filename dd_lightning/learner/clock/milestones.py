@@ -38,6 +38,7 @@ class Milestones:
         self._counts: set[int] = set()
         self._intervals: set[tuple[int, ...]] = set()  # what is added to the count, and the divisor
         self._is_look_due = True
+        self._is_watched = False  # the present step
         self.looks = 0
         self.origin: int | None = None  # the count with which the watched step has begun
         self.passed = 0.0  # the highest number of a comparison that was not above the count
@@ -62,18 +63,31 @@ class Milestones:
         """Return whether the step that begins with this count is a milestone."""
         return any(count <= own < count + size for own in self._counts)
 
+    def is_of_interest(self, count: int, size: int) -> bool:
+        """Return whether that step is a milestone, or is due to be watched."""
+        return self._is_look_due or self.is_at(count, size)
+
     @contextlib.contextmanager
-    def step(self, owner: Any, name: str, size: int, may_look: bool) -> Iterator[None]:
+    def step(
+        self, owner: Any, name: str, size: int, may_look: bool, goes_on: bool = False
+    ) -> Iterator[None]:
         """Wrap the hooks of a step. The count is this attribute of `owner`.
 
         A milestone itself is not watched, since scripts tend to store its number.
+
+        Args:
+            goes_on: these are the hooks of a further batch that the last step accumulates.
         """
         count = getattr(owner, name)
-        if self.is_at(count, size):
-            self._is_look_due = self.looks < MOST_LOOKS
-        elif self._is_look_due and may_look:
-            self._is_look_due = False
-            self.looks += 1
+        if not goes_on:
+            self._is_watched = False
+            if self.is_at(count, size):
+                self._is_look_due = self.looks < MOST_LOOKS
+            elif self._is_look_due and may_look:
+                self._is_look_due = False
+                self._is_watched = True
+                self.looks += 1
+        if self._is_watched:
             self.origin = count
             setattr(owner, name, WatchedCount(count, self))
         try:

@@ -91,6 +91,7 @@ class TrainerClock:
         self.by_hand = RatesByHand(trainer, bool(learner.saved_notes().get(BY_HAND)))
         self._milestones = Milestones(self._learner.group)
         self._may_look = False  # for them, in the present step
+        self._is_whole = False  # that step makes all of its batches, even if it is idle
         self._repeats = Repeats()
         self._told = ToldEpochs(trainer)
         self._before_skip: BeforeSkip | None = None  # of the present step, if rates were set
@@ -216,13 +217,13 @@ class TrainerClock:
         is_short = self._has_trained and plan.skipped <= NEAR and not self._milestones.looks
         if most >= plan.skipped or is_short:
             return plan._replace(may_look=self.lag > 0)
-        is_idle = plan.is_idle or not self._has_trained or plan.skipped - most > 2 * NEAR
+        is_idle = plan.is_idle or not self._has_trained or self.lag - most >= 2 * NEAR
         return Plan(int(most if is_idle else most - most % 2), is_idle, may_look=True)
 
     def batch(self) -> contextlib.AbstractContextManager[None]:
         """Return the context of a batch's hooks, in which milestones are found and passed."""
-        may_look = self._may_look and self._open == 1
-        return self._milestones.step(self._made_steps.total, "completed", self._calls, may_look)
+        count = self._made_steps.total, "completed"
+        return self._milestones.step(*count, self._calls, self._may_look, goes_on=self._open > 1)
 
     def _plan_by_lag(self) -> Plan:
         lag = math.inf if self.is_over else self.lag
@@ -329,7 +330,8 @@ class TrainerClock:
             self.has_stepped_idly = False
             self._before = self._trainer.global_step, self._learner.own_steps
             self._rates = None
-        if self.is_idle and self._is_automatic and self._batches:
+            self._is_whole = self._milestones.is_of_interest(self._before[0], self._calls)
+        if self.is_idle and self._is_automatic and self._batches and not self._is_whole:
             size = self._batches_per_step  # one batch stands for all that the step accumulates
             left = self._trainer.num_training_batches - self._batches
             self._count(batches=max(0, min(size - self._batches % size, left) - 1))

@@ -67,13 +67,15 @@ class Phase:
         for layer in list(module.modules())[1:]:  # wrappers and metrics have private state
             values = _plain_values(layer).items()
             self._values.append((layer, {name: own for name, own in values if name[0] != "_"}))
+        self._names = {id(owner): set(vars(owner)) for owner, _ in self._values}
         self._trained = [
             (weakref.ref(weight), weight.requires_grad) for weight in module.parameters()
         ]
 
     def restore(self, keep: Container[Slot] = ()) -> None:
         """Go back to this phase, except for the attributes in `keep`."""
-        for owner, values in self._values:
+        for owner, noted in self._values:
+            values = self._defaults_of(owner) | noted
             vars(owner).update(
                 {name: value for name, value in values.items() if (id(owner), name) not in keep}
             )
@@ -81,6 +83,12 @@ class Phase:
             if parameter.requires_grad != is_trained and (id(parameter), TRAINED) not in keep:
                 parameter.requires_grad_(is_trained)
                 parameter.grad = None
+
+    def _defaults_of(self, owner: Any) -> dict[str, Any]:
+        """Return the values of an object's class that the object has overridden since."""
+        names = _plain_values(owner).keys() - self._names[id(owner)]
+        defaults = {name: getattr(type(owner), name, ()) for name in names}
+        return {name: value for name, value in defaults.items() if isinstance(value, PLAIN)}
 
     def restoring_later(self) -> Callable[[], None]:
         """Return a call that goes back to this phase, but keeps what is changed from now on."""

@@ -61,6 +61,23 @@ class CutsItsRate(Habit):
         return [Cuts()]
 
 
+class Accumulates(Habit):
+    """Only a step's last batch runs the first hook, and each of its batches runs the second."""
+
+    options = {"max_epochs": 2, "accumulate_grad_batches": 2}  # noqa: RUF012
+    phase = 0
+
+    def batches_of_an_epoch(self):
+        return STEPS
+
+    def on_before_optimizer_step(self, optimizer):
+        if self.global_step in (17, 27, 53):
+            optimizer.param_groups[0]["lr"] /= 4
+
+    def on_train_batch_start(self, *_):
+        self.phase += self.global_step == 23
+
+
 class GanWithAStart(Gan):
     has_begun = False
 
@@ -72,14 +89,15 @@ class GanWithAStart(Gan):
         super().on_before_backward(loss)
 
 
-SCRIPTS = [Unfreezes, InOneLongEpoch, ChangesItsLoss, WarmsAWeightUp, CutsItsRate, GanWithAStart]
+SCRIPTS = [Unfreezes, InOneLongEpoch, ChangesItsLoss, WarmsAWeightUp, CutsItsRate]
+SCRIPTS += [Accumulates, GanWithAStart]
 EVENTS = {
     "slow": Events(slowness=3.0),
     "late": Events(late_by=40),
     "resumed": Events(restart_at=5, away=35),
     "rolled back": Events(rollback=(60, 45)),
 }
-QUICK = {(ChangesItsLoss, "late"), (InOneLongEpoch, "resumed")}
+QUICK = {(ChangesItsLoss, "late"), (InOneLongEpoch, "resumed"), (Accumulates, "late")}
 
 
 @pytest.mark.parametrize(
