@@ -59,6 +59,7 @@ from dd_lightning.learner.inner_state import GroupInnerState, InnerState
 from dd_lightning.learner.optimizers import mark_plateaus, members_of, share_muon
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.process import interrupts
+from dd_lightning.learner.process.past_files import PastFiles
 from dd_lightning.learner.process.stopping import (
     LEFT_CODE,
     SPAWNED,
@@ -180,6 +181,7 @@ class Learner(Pacing):
         self._whole_epochs = WholeEpochs()
         self._module = self._named(self._bare)
         self.epoch_hooks = EpochHooks(self._module, self._keep_schedules)
+        self.past_files = PastFiles()
         self._has_stepped = False  # in this process
         self._block = contextlib.ExitStack()
         self._is_in_block = False
@@ -519,6 +521,7 @@ class Learner(Pacing):
         interrupts.forget_state(self.optimizers)
         explain_uncaught()
         make_saves_whole()
+        self.past_files.began_ms = self.welcome.first_started
         Places.of(options).joined(self.welcome.run_id)
         self._place(session)
         self._batch_size = joining.batch_size

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from torch import nn
@@ -55,3 +56,16 @@ def unwrapped(model: nn.Module) -> nn.Module:
 
 
 _WRAPPED = ("_orig_mod", "_original_module")
+
+
+@contextlib.contextmanager
+def overridden(owner: Any, name: str, value: Any) -> Iterator[None]:
+    """Give an object or a module another value of an attribute within a `with` block."""
+    attributes = vars(owner)
+    before = {name: attributes[name]} if name in attributes else {}
+    attributes[name] = value
+    try:
+        yield
+    finally:
+        attributes.pop(name, None)
+        attributes.update(before)

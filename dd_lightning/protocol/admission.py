@@ -553,6 +553,7 @@ class Admission:
             rolled_back_to=run.history.rolled_back_to,
             waits_for_room=needs_places_ahead(run),
             started=run.start.began_ms,
+            first_started=run.start.first_ms,
             release=__version__,
             divides=run.divides,
             is_new_id=run.arrivals.joins[member.learner] == 1,

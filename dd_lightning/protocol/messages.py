@@ -597,6 +597,7 @@ class Welcome(Message):
     is_new_id: bool = False  # the run knows of no earlier join under this id
     resumes: bool = False  # it goes on from the weights of `Join.saved`, and loads none
     rolled_back_to: Contents | None = None  # the model right after the run's last rollback
+    first_started: int = 0  # Unix time in ms at which the run began
 
 
 class Refused(Message):

@@ -385,6 +385,7 @@ class Start:
     rebuilt_ms: int = 0  # when the run was rebuilt from its learners; 0: never
     weights_from: tuple[str, ...] = ()  # `Join.weights_from` of who may give version 0; (): any
     slots: Mapping[str, int] = field(default_factory=dict)  # in the event log, by learner
+    first_ms: int = 0  # when the run's first start began
 
 
 class RunState:

@@ -596,6 +596,7 @@ class SyncerRun:
                 began.rebuilt_ms,
                 self._settings.weights_from,
                 recent_slots(self._settings.run_dir / TAPE) if self._settings.resume else {},
+                int(1000 * began.wall_s),
             ),
         )
 

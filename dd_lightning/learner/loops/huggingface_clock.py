@@ -253,7 +253,10 @@ class StateClock:
 
     def _tell(self, callbacks: list[Any], event: str) -> None:
         handler = copy_with(self._trainer.callback_handler, callbacks=callbacks)
-        type(handler).call_event(handler, event, self._trainer.args, self._state, TrainerControl())
+        arguments = self._trainer.args, self._state, TrainerControl()
+        is_past = self._lag > NEAR and event != "on_epoch_begin"  # which may prepare its data
+        with self._learner.past_files.kept() if is_past else contextlib.nullcontext():
+            type(handler).call_event(handler, event, *arguments)
 
     def _move(self, steps: int) -> None:
         """Move `global_step`, so that the Trainer's means stay those of the steps that it makes."""

@@ -11,6 +11,7 @@ from torch.nn.parameter import is_lazy
 
 from dd_lightning.learner.checkpoints import restore_rng, rng_states
 from dd_lightning.learner.shards import local_part
+from dd_lightning.learner.wrappers import overridden
 from dd_lightning.lightnings import PACKAGES
 
 BATCH_HOOKS = ("on_train_batch_start", "on_before_optimizer_step", "on_train_batch_end")
@@ -64,7 +65,7 @@ def idle_batch(trainer: Any) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for callback in filter(is_ours, trainer.callbacks):
             for hook in BATCH_HOOKS:
-                stack.enter_context(_replaced(callback, hook, _nothing))
+                stack.enter_context(overridden(callback, hook, _nothing))
         yield
     for buffer, value in zip(buffers, values, strict=True):
         buffer.copy_(value)
@@ -84,7 +85,7 @@ def idle_optimizers(trainer: Any, on_step: Callable[[], None]) -> Iterator[None]
     with contextlib.ExitStack() as stack:
         for optimizer in trainer.optimizers:
             optimizer._opt_called = True
-            stack.enter_context(_replaced(optimizer, "step", step))
+            stack.enter_context(overridden(optimizer, "step", step))
         yield
     trainer.lightning_module.zero_grad()
 
@@ -94,27 +95,15 @@ def missed_epoch(trainer: Any) -> Iterator[None]:
     """Mute all that would save, log or judge the metrics of an epoch that was not trained."""
     should_stop = trainer.should_stop
     with contextlib.ExitStack() as stack:
-        stack.enter_context(_replaced(trainer._logger_connector, "log_metrics", _nothing))
+        stack.enter_context(overridden(trainer._logger_connector, "log_metrics", _nothing))
         for callback in trainer.callbacks:
             for hook in END_HOOKS if is_kind(callback, JUDGES) else ():
-                stack.enter_context(_replaced(callback, hook, _nothing))
+                stack.enter_context(overridden(callback, hook, _nothing))
         for config in trainer.lr_scheduler_configs:
             if is_kind(config.scheduler, ["ReduceLROnPlateau"]):
-                stack.enter_context(_replaced(config.scheduler, "step", _nothing))
+                stack.enter_context(overridden(config.scheduler, "step", _nothing))
         yield
     trainer.should_stop = should_stop
-
-
-@contextlib.contextmanager
-def _replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
-    attributes = vars(owner)
-    before = {name: attributes[name]} if name in attributes else {}
-    attributes[name] = value
-    try:
-        yield
-    finally:
-        attributes.pop(name, None)
-        attributes.update(before)
 
 
 def _nothing(*_: Any, **__: Any) -> None:

@@ -392,11 +392,15 @@ class TrainerLoops:
             return self._learner.epoch_hooks.watching()
         return contextlib.nullcontext()
 
-    def muted(self) -> contextlib.AbstractContextManager[None]:
-        """Return the context in which the hooks of the present epoch run."""
-        if self.clock.has_missed_epoch and self.is_training():
-            return trainer_idle.missed_epoch(self._trainer)
-        return contextlib.nullcontext()
+    @contextlib.contextmanager
+    def muted(self) -> Iterator[None]:
+        """Wrap the hooks of the present epoch, which may be a missed one."""
+        with contextlib.ExitStack() as stack:
+            if self.clock.has_missed_epoch and self.is_training():
+                stack.enter_context(trainer_idle.missed_epoch(self._trainer))
+                if self.clock.lag > NEAR:
+                    stack.enter_context(self._learner.past_files.kept())
+            yield
 
     @contextlib.contextmanager
     def rates_by_score(self) -> Iterator[None]:

@@ -1,0 +1,130 @@
+"""A learner that passes through missed epochs leaves the files that the run has saved in them."""
+
+import functools
+import os
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file, save_file
+
+from dd_lightning.learner.data.sharding import DataSlot
+from dd_lightning.learner.process.past_files import PastFiles
+from tests.learner.clock.test_habits import HuggingFace, play  # noqa: F401
+from tests.support.habits import Habit
+from tests.support.virtual_scripts import Events
+
+
+def by_rename(number, path):
+    torch.save(number, f"{path}.tmp")
+    os.replace(f"{path}.tmp", path)
+
+
+def by_handle(number, path):
+    with Path(path).open("wb") as file:
+        torch.save(number, file)
+        os.fsync(file.fileno())
+
+
+EVENTS = {"late": Events(late_by=40), "restarted": Events(restart_at=26, away=20)}
+WRITERS = {
+    "pt": (torch.save, torch.load),
+    "renamed": (by_rename, torch.load),
+    "opened": (by_handle, torch.load),
+    "npy": (lambda number, path: np.save(path, number), np.load),
+    "safetensors": (
+        lambda number, path: save_file({"number": torch.tensor(number)}, path),
+        lambda path: load_file(path)["number"],
+    ),
+}
+
+
+class Saves(Habit):
+    """Each file says which process has saved it."""
+
+    def __init__(self, machine, folder):
+        super().__init__(machine)
+        self.folder = folder
+
+    def save(self, name):
+        process = self.machine.run.machines.index(self.machine)
+        for ending, (write, _) in WRITERS.items():
+            write(process, self.folder / f"{name}.{ending}")
+
+    def on_train_batch_start(self, *_):
+        if self.global_step == 17:
+            self.save("step")
+
+    def on_train_epoch_end(self):
+        self.save(f"epoch-{self.current_epoch}")
+        self.save("last")
+        self.trainer.save_checkpoint(self.folder / f"epoch-{self.current_epoch}.ckpt")
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["process"] = self.machine.run.machines.index(self.machine)
+
+
+def savers_of(folder, name):
+    return {int(read(folder / f"{name}.{ending}")) for ending, (_, read) in WRITERS.items()}
+
+
+@pytest.mark.integration
+@pytest.mark.virtual
+@pytest.mark.parametrize("events", EVENTS.values(), ids=EVENTS)
+def test_the_snapshots_of_missed_epochs_and_steps_stay(play, events, tmp_path):  # noqa: F811
+    (folder := tmp_path / "files").mkdir()
+    run = play(functools.partial(Saves, folder=folder), events)
+    newcomer = len(run.machines) - 1
+    for name in ("epoch-0", "epoch-1", "step"):
+        assert newcomer not in savers_of(folder, name), name
+    if events.restart_at:
+        files = folder.rglob("epoch-[01].ckpt")
+        assert sorted(torch.load(file)["process"] for file in files) == [0, 0, 1, 1]
+    assert not [*folder.glob("*.tmp"), *folder.glob("*.partial")]
+
+
+@pytest.mark.integration
+@pytest.mark.virtual
+def test_what_an_earlier_run_has_left_is_replaced(play, tmp_path):  # noqa: F811
+    folders = [tmp_path / "first", tmp_path / "late"]
+    for folder in folders:
+        folder.mkdir()
+        torch.save(7, folder / "epoch-0.pt")
+        os.utime(folder / "epoch-0.pt", (1e9, 1e9))
+    play(lambda machine: Saves(machine, folders[machine.index]), Events(late_by=40))
+    assert savers_of(folders[1], "epoch-0") == {1}
+
+
+@pytest.mark.integration
+@pytest.mark.virtual
+def test_the_same_under_hugging_faces_trainer(play, tmp_path, monkeypatch):  # noqa: F811
+    class Snapshots(transformers.TrainerCallback):
+        def on_epoch_end(self, arguments, state, control, **parts):
+            torch.save(arguments.output_dir, f"epoch-{round(state.epoch)}.pt")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("dd_lightning.learner.loops.huggingface.at_end_of_script", lambda _: None)
+    slot = DataSlot(0, 2, 0, 2)  # virtual time has no socket over which to ask for it
+    monkeypatch.setattr("dd_lightning.learner.loops.huggingface.ask_slot", lambda _: slot)
+    defaults = [*transformers.trainer.DEFAULT_CALLBACKS, Snapshots]
+    monkeypatch.setattr("transformers.trainer.DEFAULT_CALLBACKS", defaults)
+    first = play(HuggingFace, Events(late_by=40)).machines[0].training
+    assert torch.load("epoch-1.pt") == torch.load("epoch-2.pt") == f"out-{id(first)}"
+
+
+@pytest.mark.unit
+def test_new_files_and_text_are_written_and_a_rotation_loses_nothing(tmp_path):
+    last, previous, new, text = (tmp_path / name for name in ("last", "previous", "new", "text"))
+    torch.save(2, last)
+    torch.save(1, previous)
+    text.write_text("old")
+    plain = open
+    with PastFiles().kept():
+        last.rename(previous)
+        text.write_text("new")
+        for number in (3, 4):
+            by_handle(number, new)
+    assert list(map(torch.load, (previous, last, new))) == [1, 2, 4]
+    assert text.read_text() == "new" and open is plain
