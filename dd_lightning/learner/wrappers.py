@@ -67,5 +67,6 @@ def overridden(owner: Any, name: str, value: Any) -> Iterator[None]:
     try:
         yield
     finally:
-        attributes.pop(name, None)
-        attributes.update(before)
+        attributes.update(before)  # other threads never find it missing
+        if not before:
+            attributes.pop(name, None)

@@ -21,12 +21,12 @@ from dd_lightning.learner.wrappers import overridden
 
 KEPT = "{path} stays as it is, although a hook of a missed epoch or step has saved it again"
 MOST_NAMED = 4  # files in a learner's log
-_open = io.open
 
 
 class PastFiles:
-    """Shields the binary files that were written since the run began. Text is left alone, since
-    loggers rewrite their files.
+    """Shields the binary files that were written since the run began.
+
+    Text is left alone, since loggers rewrite their files.
     """
 
     def __init__(self) -> None:
@@ -84,7 +84,7 @@ class PastFiles:
     def _is_of_run(self, path: str) -> bool:
         if not os.path.isfile(path) or 1000 * os.stat(path).st_mtime < self.began_ms:
             return False
-        with _open(path, "rb") as file:
+        with open(path, "rb") as file:
             return b"\0" in file.read(1024)
 
 
