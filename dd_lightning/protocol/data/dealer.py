@@ -263,10 +263,12 @@ class Dealer:
         # Learners in lockstep are equally fast, and their run is to be the same every time.
         is_lockstep = run.config.algorithm.wait == "overlap"
         own = cursor.readers[slot]
+        # A loop may learn only at its first step that it keeps its part, so either's word counts.
         kept = {
             reader.part
             for at, reader in cursor.readers.items()
-            if at in live and (reader.keeps_part or (is_lockstep and reader.batch == own.batch))
+            if at in live
+            if own.keeps_part or reader.keeps_part or (is_lockstep and reader.batch == own.batch)
         }
         # Some learners are about to begin on this deck, as far as anybody can tell.
         coming = {at for at in live if members[at].state == JOINING}

@@ -204,3 +204,13 @@ def test_places_are_a_set(changes):
         missing = [at for run in places.missing(stop, start) for at in range(*run)]
         assert missing == sorted(set(range(stop, start)) - expected)
         assert places.first_missing(start) == min(set(range(start, 32)) - expected)
+
+
+def test_loops_that_read_one_part_each_cover_a_pass_although_one_is_late_with_its_first_step():
+    fleet = Fleet(120, 2)
+    fleet.join(0, 1, every=1)
+    fleet.join(1, 1, every=80)
+    for draw in fleet.draws.values():
+        draw.keeps_part = True  # which the syncer hears after a learner's first step
+    fleet.play(80 * 60)
+    assert sorted(fleet.trained[0][:60] + fleet.trained[1][:60]) == list(range(120))
