@@ -14,6 +14,8 @@ import os
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 from dd_lightning.learner.announcement import tell
@@ -38,15 +40,16 @@ class PastFiles:
     @contextlib.contextmanager
     def kept(self) -> Iterator[None]:
         """Discard what this thread writes to such a file, or renames to it, within the block."""
-        import safetensors.torch
-
         stand_ins: list[tuple[Any, str, Callable[..., Any]]] = [
             (builtins, "open", self._open),
             (io, "open", self._open),
             (os, "rename", self._rename),
             (os, "replace", self._rename),
-            (safetensors.torch, "serialize_file", self._serialize),
         ]
+        if find_spec("safetensors"):  # it is optional, and writes without Python's `open`
+            stand_ins.append(
+                (import_module("safetensors.torch"), "serialize_file", self._serialize)
+            )
         with contextlib.ExitStack() as stack:
             stack.enter_context(overridden(self, "_thread", _this_thread()))
             for owner, name, stand_in in stand_ins:

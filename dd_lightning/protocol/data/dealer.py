@@ -263,7 +263,7 @@ class Dealer:
         # Learners in lockstep are equally fast, and their run is to be the same every time.
         is_lockstep = run.config.algorithm.wait == "overlap"
         own = cursor.readers[slot]
-        # A loop may learn only at its first step that it keeps its part, so either's word counts.
+        # A loop that keeps its part helps no live learner, which may be about to keep its own.
         kept = {
             reader.part
             for at, reader in cursor.readers.items()

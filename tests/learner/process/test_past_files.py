@@ -2,12 +2,12 @@
 
 import functools
 import os
+import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-import transformers
 from safetensors.torch import load_file, save_file
 
 from dd_lightning.learner.data.sharding import DataSlot
@@ -100,6 +100,8 @@ def test_what_an_earlier_run_has_left_is_replaced(play, tmp_path):  # noqa: F811
 @pytest.mark.integration
 @pytest.mark.virtual
 def test_the_same_under_hugging_faces_trainer(play, tmp_path, monkeypatch):  # noqa: F811
+    import transformers
+
     class Snapshots(transformers.TrainerCallback):
         def on_epoch_end(self, arguments, state, control, **parts):
             torch.save(arguments.output_dir, f"epoch-{round(state.epoch)}.pt")
@@ -128,3 +130,13 @@ def test_new_files_and_text_are_written_and_a_rotation_loses_nothing(tmp_path):
             by_handle(number, new)
     assert list(map(torch.load, (previous, last, new))) == [1, 2, 4]
     assert text.read_text() == "new" and open is plain
+
+
+@pytest.mark.unit
+def test_it_needs_no_safetensors(tmp_path, monkeypatch):
+    for name in ("safetensors", "safetensors.torch"):
+        monkeypatch.setitem(sys.modules, name, None)
+    torch.save(1, path := tmp_path / "epoch.pt")
+    with PastFiles().kept():
+        by_handle(2, path)
+    assert torch.load(path) == 1
