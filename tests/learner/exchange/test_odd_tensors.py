@@ -7,6 +7,7 @@ import torch
 from torch import nn
 
 from dd_lightning import Learner
+from dd_lightning.learner.attachment import Attachment
 from dd_lightning.learner.exchange.unsent import hand_in
 from dd_lightning.protocol.config import SyncerConfig
 from tests.memory_syncer import memory_syncers
@@ -38,9 +39,25 @@ def trained_plainly():
     return {name: weight.detach().float() for name, weight in model.named_parameters()}
 
 
+def stall_once(monkeypatch, seconds):
+    """Let the next answer to the syncer take as long as that of a large model."""
+    hand_over = Attachment.hand_over
+
+    def stalled(*arguments):
+        monkeypatch.setattr(Attachment, "hand_over", hand_over)
+        time.sleep(seconds)
+        hand_over(*arguments)
+
+    monkeypatch.setattr(Attachment, "hand_over", stalled)
+
+
 @pytest.mark.filterwarnings("ignore:the syncer did not confirm")
-@pytest.mark.parametrize(("codec", "error"), [("none", 0.0), ("auto", 0.01)])
-def test_work_that_found_no_syncer_is_saved_and_handed_in(monkeypatch, tmp_path, codec, error):
+@pytest.mark.parametrize(
+    ("codec", "error", "stall_s"), [("none", 0.0, 0), ("auto", 0.01, 0), ("none", 0.0, 3.5)]
+)
+def test_work_that_found_no_syncer_is_saved_and_handed_in(
+    monkeypatch, tmp_path, codec, error, stall_s
+):
     file = tmp_path / "unsent.pt"
     monkeypatch.setenv("DD_UNSENT", str(file))
     monkeypatch.setenv("DD_SYNCER", "tcp://127.0.0.1:1")  # a `MemorySyncer` answers in its place
@@ -62,5 +79,6 @@ def test_work_that_found_no_syncer_is_saved_and_handed_in(monkeypatch, tmp_path,
                 time.sleep(0.02)
         assert file.exists()
         syncer.reachable = True
+        stall_once(monkeypatch, stall_s)
         hand_in(file)
         torch.testing.assert_close(syncer.parameters(), trained_plainly(), atol=error, rtol=0)
