@@ -41,7 +41,7 @@ class PlannedLearners:
         run = self.run
         if not run.tokens.forgone or run.config.budget_tokens:
             return ""
-        expected = run.tokens_merged + run.tokens.forgone
+        expected = self._expected_tokens
         share = run.tokens_merged / expected
         absent = run.attendance.absent().keys() & run.arrivals.generations.keys()
         text = (
@@ -59,8 +59,23 @@ class PlannedLearners:
     def lacks_most_training(self) -> bool:
         """Whether learners were absent for so long that the run must not count as finished."""
         run = self.run
-        expected = run.tokens_merged + run.tokens.forgone
-        return not run.config.budget_tokens and run.tokens_merged < FAILED_SHARE * expected
+        least = FAILED_SHARE * self._expected_tokens
+        return not run.config.budget_tokens and run.tokens_merged < least
+
+    @property
+    def _expected_tokens(self) -> float:
+        """The tokens that the model would have if no learner had been absent.
+
+        Merges overwrite some of every learner's steps. So only a share of what the absent ones have
+        left untrained is missing, which is taken to be the best merged share of the others.
+        """
+        run = self.run
+        shares = []
+        for learner in run.members.keys() - run.attendance.absent().keys():
+            rows = run.tokens.ledger(learner, len(run.versions))
+            if merged := sum(row["merged"] for row in rows):
+                shares.append(merged / sum(row["processed"] for row in rows))
+        return run.tokens_merged + max(shares, default=1.0) * run.tokens.forgone
 
     def are_awaited(self, now: float, since_s: float | None = None) -> bool:
         """Decide whether a run without learners keeps waiting, and say for whom and how long."""

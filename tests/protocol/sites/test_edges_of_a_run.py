@@ -1,5 +1,6 @@
 """Failures at a run's beginning and end change nothing that is trained."""
 
+import re
 from functools import partial
 
 import pytest
@@ -57,3 +58,19 @@ def test_the_end_waits_for_a_site_that_has_trained_through_a_crash():
     undisturbed = Unequal([TINY, LARGE], steps=200).run()
     assert run.syncer.done.status == "finished"
     assert run.tokens_of(1) >= 0.9 * undisturbed.tokens_of(1)
+
+
+@pytest.mark.parametrize("latency", [0.05, 1.5, 2.5])
+def test_one_of_two_equal_learners_is_enough_however_much_the_merges_overwrite(latency):
+    def run_of_two(leaves_s=None):
+        algorithm = {"fragments": 2, "sync_every": 8, "apply": "overwrite"}
+        fleet = ClockFleet([Spec(steps=400, latency=latency)] * 2, algorithm=algorithm)
+        if leaves_s:
+            fleet.at(leaves_s, lambda now: fleet.current["1"].goodbye(now))
+        return fleet.run()
+
+    fleet = run_of_two(leaves_s=30)
+    assert fleet.done.status == "finished"
+    (expected,) = re.findall(r"of the expected ([\d,]+)", str(fleet.events("note")))
+    undisturbed = run_of_two().core.run.tokens_merged
+    assert int(expected.replace(",", "")) == pytest.approx(undisturbed, rel=0.1)
