@@ -162,7 +162,8 @@ def test_the_learner_that_has_trained_most_gives_the_model(tmp_path, capsys, fir
         trainer.fit(modules[name], loader(rows=4000, shuffle=True), loader(rows=4))
         has_ended.set()
 
-    algorithm = {"fragments": 1, "sync_every": 6, "quorum": 1}
+    # The first learner has only one round. Under a quorum of 1, it may be late for that.
+    algorithm = {"fragments": 1, "sync_every": 6, "quorum": 2}
     config = SyncerConfig.load({"algorithm": algorithm, "learners": 2})
     learners = [functools.partial(learner, name) for name in modules]
     result = s.Result(tmp_path, [], run_over_sockets(tmp_path, config, *learners))
