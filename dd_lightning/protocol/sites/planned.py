@@ -66,16 +66,27 @@ class PlannedLearners:
     def _expected_tokens(self) -> float:
         """The tokens that the model would have if no learner had been absent.
 
-        Merges overwrite some of every learner's steps. So only a share of what the absent ones have
-        left untrained is missing, which is taken to be the best merged share of the others.
+        Merges overwrite some of every learner's steps. So the absent ones are taken to get the best
+        merged share of the others, both of what they have trained and of what they have not.
         """
         run = self.run
-        shares = []
-        for learner in run.members.keys() - run.attendance.absent().keys():
-            rows = run.tokens.ledger(learner, len(run.versions))
-            if merged := sum(row["merged"] for row in rows):
-                shares.append(merged / sum(row["processed"] for row in rows))
-        return run.tokens_merged + max(shares, default=1.0) * run.tokens.forgone
+        absent = run.members.keys() & run.attendance.absent().keys()
+        present = map(self._merged_and_processed, run.members.keys() - absent)
+        share = max((merged / processed for merged, processed in present if merged), default=1.0)
+        unmerged = sum(
+            max(0.0, share * processed - merged)
+            for merged, processed in map(self._merged_and_processed, absent)
+        )
+        return run.tokens_merged + unmerged + share * run.tokens.forgone
+
+    def _merged_and_processed(self, learner: str) -> tuple[float, float]:
+        """Return these tokens of a learner, as the mean over the fragments."""
+        rows = self.run.tokens.ledger(learner, len(self.run.versions))
+        count = max(1, len(rows))
+        return (
+            sum(row["merged"] for row in rows) / count,
+            sum(row["processed"] for row in rows) / count,
+        )
 
     def are_awaited(self, now: float, since_s: float | None = None) -> bool:
         """Decide whether a run without learners keeps waiting, and say for whom and how long."""

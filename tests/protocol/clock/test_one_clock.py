@@ -191,7 +191,7 @@ def test_an_unfinished_run_waits_for_a_queued_learner_which_goes_on_where_it_is(
     assert "(step 50). It waits timeouts.queue = 86400 s for 0, 1, 2" in fleet.warnings[0]
     assert fleet.done.status == "finished"
     assert "2 of 3 planned learners came (never came: 2)" in fleet.done.reason
-    assert "49% of the expected" in fleet.done.reason  # the two that came have trained in turn
+    assert "48% of the expected" in fleet.done.reason  # the two that came have trained in turn
 
 
 def test_the_wait_for_queued_learners_has_a_bound():
