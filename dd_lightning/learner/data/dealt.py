@@ -191,12 +191,13 @@ class DealtLoader(Dealt):
         if self.position.is_trainers:  # it goes on in the middle of its epoch
             return count, self._epoch - current.start.offset * self.step
         draw = self.draws[0]
+        skipped = current.skipped * self.step
         is_whole = self.order.is_sequential and draw.deck.in_order and self.learners == 1
         if not (is_whole and draw.hand.is_alone):
-            return count, self._epoch
-        # The loop may look targets up by `enumerate`, so a pass begins with the first sample.
+            return count, self._epoch - skipped
+        # The loop may look targets up by `enumerate`, so a pass begins where the loop believes.
         number, offset = divmod(draw.places(count, count + 1)[0][0], draw.hand.size)
-        if current.is_resumed and not number and offset > MOST_REPEATED * self.step:
+        if current.is_resumed and not (number or skipped) and offset > MOST_REPEATED * self.step:
             self.note = COUNT_NOT_MOVED.format(batch=offset // self.step)
             return count, self._epoch - offset // self._ranks * self._ranks
-        return count + -offset % draw.hand.size, self._epoch
+        return count + (skipped - offset) % draw.hand.size, self._epoch - skipped

@@ -10,6 +10,7 @@ from dd_lightning.learner.data import tar_shards
 from dd_lightning.learner.data.dealt import DealtLoader
 from dd_lightning.learner.data.passes import Reading
 from dd_lightning.learner.data.sharding import DataSlot, is_shard
+from dd_lightning.learner.data.skipping import deal_skipping_loaders, is_rest_of_dealt
 from dd_lightning.learner.data.undealt import OwnOrder, Stream
 from dd_lightning.learner.data.watched import base_of, can_watch, has_indices, reading_of, watch
 from dd_lightning.learner.group import own_rank
@@ -36,7 +37,7 @@ def for_training(
         copies: whether the given loader must stay whole.
         beside: the readings of the loop's other loaders, of which some may be for validation.
     """
-    if reading_of(loader) is not None or not can_watch(loader):
+    if reading_of(loader) is not None or not can_watch(loader) or is_rest_of_dealt(loader):
         return loader
     is_asked = options.data == "shard"
     if is_asked and not has_indices(loader) and slot.learners != 1:
@@ -51,6 +52,7 @@ def for_training(
             ranks = own_rank()[1]
             others = None if is_asked else beside
             watch(loader, DealtLoader(base_of(loader), slot.seed, ranks, learners, others))
+            deal_skipping_loaders()
             return loader
         if (shards := tar_shards.dealt(loader, slot, learners)) is not None:
             loader, reading = shards

@@ -34,7 +34,9 @@ class Pass:
 
     Attributes:
         is_resumed: it goes on where an earlier process has stopped.
+        skipped: the batches by which the script has shortened it.
         read: the batches that were taken from it.
+        prefetched: how many of those are with a loader's workers, if their indices are counted.
         marks: what its reading has noted of each batch that was drawn and is not trained yet.
         booked: the batches whose marks were taken.
     """
@@ -43,7 +45,9 @@ class Pass:
     start: Place
     length: int
     is_resumed: bool = False
+    skipped: int = 0
     read: int = 0
+    prefetched: int = 0
     marks: deque[int] = field(default_factory=deque)
     booked: int = 0
     is_exhausted: bool = False
@@ -57,7 +61,8 @@ class Pass:
     @property
     def given(self) -> int:
         """The batches that the loop has got, without those that a wrapper has fetched ahead."""
-        return self.read if self.is_exhausted else max(0, self.read - self.reading.ahead)
+        ahead = self.reading.ahead + self.prefetched
+        return self.read if self.is_exhausted else max(0, self.read - ahead)
 
     @property
     def position(self) -> int:

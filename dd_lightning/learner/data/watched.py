@@ -39,6 +39,11 @@ def reading_of(loader: Any) -> Reading | None:
     return _READINGS.get(base_of(loader)) if can_watch(loader) else None
 
 
+def watched_loaders() -> list[tuple[Any, Reading]]:
+    """Return all watched loaders with their readings, the newest last."""
+    return list(_READINGS.items())
+
+
 def watch(loader: Any, reading: Reading) -> None:
     """Have a reading take part in the loader's passes."""
     base = base_of(loader)
