@@ -1,7 +1,8 @@
-"""Keeps the hooks of a missed epoch or step from overwriting what the run has saved there.
+"""Keeps the hooks of a missed epoch or step from destroying what the run has saved there.
 
 A late or restarted learner runs those hooks on today's weights. Unchecked, a script that saves
-`epoch-3.pt` or `samples-500.png` would replace the true file of that epoch or step.
+`epoch-3.pt` or `samples-500.png` would replace the true file of that epoch or step, and one that
+keeps only its newest snapshots would delete the true ones.
 """
 
 from __future__ import annotations
@@ -11,24 +12,28 @@ import contextlib
 import functools
 import io
 import os
+import shutil
+import stat
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
+from dd_lightning.files import appearing
 from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.wrappers import overridden
 
-KEPT = "{path} stays as it is, although a hook of a missed epoch or step has saved it again"
+KEPT = "{path} stays as it is, although a hook of a missed epoch or step has replaced or deleted it"
 MOST_NAMED = 4  # files in a learner's log
 
 
 class PastFiles:
-    """Shields the binary files that were written since the run began.
+    """Shields the files that were written since the run began.
 
-    Text is left alone, since loggers rewrite their files.
+    Text may be overwritten, since loggers rewrite their files.
     """
 
     def __init__(self) -> None:
@@ -36,21 +41,33 @@ class PastFiles:
         self._written: set[str] = set()  # by missed epochs and steps, which may do so again
         self._named: set[str] = set()
         self._thread: tuple[int, int] | None = None  # whose writes are checked
+        self._trash = Path()  # the folder for copies of the files that the hooks delete
+        self._entered_ns = 0  # when they were called, by the clock that dates files
+        self._deleted: dict[str, Path] = {}  # the copy of each
 
     @contextlib.contextmanager
     def kept(self) -> Iterator[None]:
-        """Discard what this thread writes to such a file, or renames to it, within the block."""
+        """Discard what this thread writes to such a file, or renames to it, within the block.
+
+        What it deletes comes back afterwards, because the script may rely on the deletion.
+        """
         stand_ins: list[tuple[Any, str, Callable[..., Any]]] = [
             (builtins, "open", self._open),
             (io, "open", self._open),
             (os, "rename", self._rename),
             (os, "replace", self._rename),
+            (os, "remove", self._remove),
+            (os, "unlink", self._remove),
         ]
         if find_spec("safetensors"):  # it is optional, and writes without Python's `open`
             stand_ins.append(
                 (import_module("safetensors.torch"), "serialize_file", self._serialize)
             )
         with contextlib.ExitStack() as stack:
+            if self._thread is None:
+                self._trash = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+                self._entered_ns = self._trash.stat().st_mtime_ns
+                stack.callback(self._put_back)
             stack.enter_context(overridden(self, "_thread", _this_thread()))
             for owner, name, stand_in in stand_ins:
                 checked = functools.partial(stand_in, getattr(owner, name))
@@ -68,6 +85,33 @@ class PastFiles:
         elif _path_of(src) in self._written:
             os.remove(src)
 
+    def _remove(self, plain: Any, path: Any, *, dir_fd: int | None = None) -> None:
+        if self._thread == _this_thread():
+            base = "" if dir_fd is None else f"/dev/fd/{dir_fd}"  # as `shutil.rmtree` gives it
+            folder, name = os.path.split(os.path.join(base, os.fsdecode(path)))
+            self._copy_to_trash(os.path.join(_path_of(folder), name))  # a link is not followed
+        plain(path, dir_fd=dir_fd)
+
+    def _copy_to_trash(self, path: str) -> None:
+        if path in self._written or path in self._deleted or not os.path.lexists(path):
+            return
+        status = os.lstat(path)
+        is_file = stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)
+        if is_file and self.began_ms * 10**6 <= status.st_mtime_ns < self._entered_ns:
+            copy = self._trash / str(len(self._deleted))
+            with overridden(self, "_thread", None):
+                shutil.copy2(path, copy, follow_symlinks=False)
+            self._deleted[path] = copy
+
+    def _put_back(self) -> None:
+        while self._deleted:
+            path, copy = self._deleted.popitem()
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            with appearing(path) as partial:
+                shutil.copy2(copy, partial, follow_symlinks=False)
+            self._written.discard(path)
+            self._name(path)
+
     def _serialize(self, plain: Any, tensors: Any, filename: Any, **kwargs: Any) -> None:
         if not self._keeps(filename):
             plain(tensors, filename, **kwargs)
@@ -79,10 +123,13 @@ class PastFiles:
         if path in self._written or not self._is_of_run(path):
             self._written.add(path)
             return False
+        self._name(path)
+        return True
+
+    def _name(self, path: str) -> None:
         if path not in self._named and len(self._named) < MOST_NAMED:
             self._named.add(path)
             tell(KEPT.format(path=path))
-        return True
 
     def _is_of_run(self, path: str) -> bool:
         if not os.path.isfile(path) or 1000 * os.stat(path).st_mtime < self.began_ms:

@@ -2,7 +2,10 @@
 
 import functools
 import os
+import shutil
 import sys
+import tempfile
+import time
 from pathlib import Path
 
 import numpy as np
@@ -114,6 +117,74 @@ def test_the_same_under_hugging_faces_trainer(play, tmp_path, monkeypatch):  # n
     monkeypatch.setattr("transformers.trainer.DEFAULT_CALLBACKS", defaults)
     first = play(HuggingFace, Events(late_by=40)).machines[0].training
     assert torch.load("epoch-1.pt") == torch.load("epoch-2.pt") == f"out-{id(first)}"
+
+
+class Tidies(Habit):
+    """It deletes each snapshot's folder before it saves there, and then a marker of its own."""
+
+    def __init__(self, machine, folder):
+        super().__init__(machine)
+        self.folder = folder
+
+    def on_train_epoch_end(self):
+        process = self.machine.run.machines.index(self.machine)
+        shutil.rmtree(folder := self.folder / f"epoch-{self.current_epoch}", ignore_errors=True)
+        (folder / "shards").mkdir(parents=True)
+        torch.save(process, folder / "shards/0.pt")
+        (folder / "config.json").write_text(str(process))
+        (marker := self.folder / f"saving-{process}").write_text("")
+        marker.unlink()
+
+
+@pytest.mark.integration
+@pytest.mark.virtual
+@pytest.mark.parametrize("events", EVENTS.values(), ids=EVENTS)
+def test_a_folder_that_is_deleted_and_saved_again_stays(play, events, tmp_path):  # noqa: F811
+    (folder := tmp_path / "files").mkdir()
+    newcomer = len(play(functools.partial(Tidies, folder=folder), events).machines) - 1
+    for epoch in (folder / "epoch-0", folder / "epoch-1"):
+        savers = torch.load(epoch / "shards/0.pt"), int((epoch / "config.json").read_text())
+        assert newcomer not in savers, epoch
+    assert not [*folder.glob("saving-*"), *folder.rglob("*.partial")]
+
+
+def dated(path, age_s=60):
+    os.utime(path, (time.time() - age_s,) * 2, follow_symlinks=False)
+    return path
+
+
+@pytest.mark.unit
+def test_the_best_snapshot_outlives_missed_epochs_that_replace_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    torch.save(7, best := Path("best-7.pt"))
+    (link := Path("best")).symlink_to(best)
+    saved_ns = dated(best).stat().st_mtime_ns
+    dated(link)
+    files = PastFiles()
+    for epoch in (6, 7, 7):
+        with pytest.raises(KeyError), files.kept(), files.kept():
+            for old in Path().glob("best*"):
+                os.remove(old)
+            assert not [*Path().iterdir()]
+            torch.save(-1, f"best-{epoch}.pt")
+            link.symlink_to(f"best-{epoch}.pt")
+            raise KeyError
+    assert sorted(Path().iterdir()) == [link, best]
+    assert (torch.load(link), link.readlink(), best.stat().st_mtime_ns) == (7, best, saved_ns)
+
+
+@pytest.mark.unit
+def test_scratch_files_and_those_of_an_earlier_run_are_deleted(tmp_path):
+    torch.save(1, old := tmp_path / "old.pt")
+    files = PastFiles()
+    files.began_ms = int(1000 * dated(old).stat().st_mtime) + 1000
+    with files.kept():
+        old.unlink()
+        with tempfile.TemporaryDirectory(dir=tmp_path) as scratch:
+            os.close(tempfile.mkstemp(dir=scratch)[0])
+        with pytest.raises(FileNotFoundError):
+            old.unlink()
+    assert not [*tmp_path.iterdir()]
 
 
 @pytest.mark.unit
