@@ -166,7 +166,7 @@ def test_the_best_snapshot_outlives_missed_epochs_that_replace_it(tmp_path, monk
             for old in Path().glob("best*"):
                 os.remove(old)
             assert not [*Path().iterdir()]
-            torch.save(-1, f"best-{epoch}.pt")
+            by_handle(-1, f"best-{epoch}.pt")
             link.symlink_to(f"best-{epoch}.pt")
             raise KeyError
     assert sorted(Path().iterdir()) == [link, best]
