@@ -19,6 +19,7 @@ from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.loops.repeats import Repeats, phase_of
 from dd_lightning.learner.loops.trainer_idle import is_ours
 from dd_lightning.learner.loops.trainer_return import Phase
+from dd_lightning.learner.process.past_files import Moment
 from dd_lightning.learner.state.epoch_hooks import copies_of_buffers
 from dd_lightning.learner.wrappers import copy_with
 
@@ -255,7 +256,10 @@ class StateClock:
         handler = copy_with(self._trainer.callback_handler, callbacks=callbacks)
         arguments = self._trainer.args, self._state, TrainerControl()
         is_past = self._lag > NEAR and event != "on_epoch_begin"  # which may prepare its data
-        with self._learner.past_files.kept() if is_past else contextlib.nullcontext():
+        epoch = max(0, math.ceil(self._state.epoch or 0) - 1)
+        step = int(self._state.global_step)
+        moment = Moment(epoch, step, self._learner.own_steps, event not in BETWEEN_EPOCHS)
+        with self._learner.past_files.kept(moment) if is_past else contextlib.nullcontext():
             type(handler).call_event(handler, event, *arguments)
 
     def _move(self, steps: int) -> None:

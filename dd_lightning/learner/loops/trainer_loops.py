@@ -22,6 +22,7 @@ from dd_lightning.learner.loops.trainer_clock import TrainerClock
 from dd_lightning.learner.loops.trainer_place import FirstBatch, begin_epoch, set_epoch
 from dd_lightning.learner.loops.trainer_return import Beginning, RateState, SecondFit
 from dd_lightning.learner.optimizers import BY_METRIC
+from dd_lightning.learner.process.past_files import Moment
 
 CANNOT_PRUNE = (
     "ModelPruning cannot follow the run to step {step}: its masks come from weights that this "
@@ -173,6 +174,7 @@ class _ValidationLoop(_Loop):
             return []  # `callback_metrics` has the scores of these weights
         ours.is_scored = ours.is_training() and not self.trainer.sanity_checking
         if is_missed:
+            self.trainer.strategy._learner.past_files.note_validation()
             return self._run()  # It is whole, since scripts keep and compare its scores.
         return self.trainer.strategy._validate(self._run)
 
@@ -393,13 +395,15 @@ class TrainerLoops:
         return contextlib.nullcontext()
 
     @contextlib.contextmanager
-    def muted(self) -> Iterator[None]:
+    def muted(self, is_of_step: bool = False) -> Iterator[None]:
         """Wrap the hooks of the present epoch, which may be a missed one."""
         with contextlib.ExitStack() as stack:
             if self.clock.has_missed_epoch and self.is_training():
                 stack.enter_context(trainer_idle.missed_epoch(self._trainer))
                 if self.clock.lag > NEAR:
-                    stack.enter_context(self._learner.past_files.kept())
+                    place = self._trainer.current_epoch, int(self._trainer.global_step)
+                    moment = Moment(*place, self._learner.own_steps, is_of_step)
+                    stack.enter_context(self._learner.past_files.kept(moment))
             yield
 
     @contextlib.contextmanager
@@ -447,7 +451,7 @@ class TrainerLoops:
         with self._in_batch:
             if self.is_idle:
                 self._in_batch.enter_context(trainer_idle.idle_batch(self._trainer))
-                self._in_batch.enter_context(self.muted())
+                self._in_batch.enter_context(self.muted(is_of_step=True))
             self._in_batch.enter_context(self.clock.batch())
             yield
         strategy._after_batch()

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from dd_lightning.learner.data.sharding import DataSlot
-from dd_lightning.learner.process.past_files import PastFiles
+from dd_lightning.learner.process.past_files import Moment, PastFiles
 from tests.learner.clock.test_habits import HuggingFace, play  # noqa: F401
 from tests.support.habits import Habit
 from tests.support.virtual_scripts import Events
@@ -31,6 +31,7 @@ def by_handle(number, path):
         os.fsync(file.fileno())
 
 
+A_STEP = Moment(epoch=1, step=17, is_of_step=True)
 EVENTS = {"late": Events(late_by=40), "restarted": Events(restart_at=26, away=20)}
 WRITERS = {
     "pt": (torch.save, torch.load),
@@ -161,16 +162,113 @@ def test_the_best_snapshot_outlives_missed_epochs_that_replace_it(tmp_path, monk
     saved_ns = dated(best).stat().st_mtime_ns
     dated(link)
     files = PastFiles()
-    for epoch in (6, 7, 7):
-        with pytest.raises(KeyError), files.kept(), files.kept():
+    for epoch in (5, 6):
+        moment = Moment(epoch, 100 * epoch)
+        with pytest.raises(KeyError), files.kept(moment), files.kept(moment):
             for old in Path().glob("best*"):
                 os.remove(old)
             assert not [*Path().iterdir()]
             by_handle(-1, f"best-{epoch}.pt")
             link.symlink_to(f"best-{epoch}.pt")
             raise KeyError
-    assert sorted(Path().iterdir()) == [link, best]
-    assert (torch.load(link), link.readlink(), best.stat().st_mtime_ns) == (7, best, saved_ns)
+    assert sorted(Path().iterdir()) == [link, Path("best-6.pt"), best]
+    assert (torch.load(best), best.stat().st_mtime_ns) == (7, saved_ns)
+
+
+@pytest.mark.unit
+def test_a_rotation_deletes_older_snapshots_and_leaves_later_ones_whole(tmp_path):
+    def save(epoch, value):
+        (folder := tmp_path / f"checkpoint-{epoch}").mkdir(exist_ok=True)
+        by_handle(value, folder / "model.pt")
+        (folder / "config.json").write_text(str(value))
+        return folder
+
+    for epoch in (1, 3, 4):
+        for file in save(epoch, epoch).iterdir():
+            dated(file)
+    files = PastFiles()
+    for epoch in (2, 3):
+        with files.kept(Moment(epoch, 100 * epoch)):
+            newest = save(epoch, -1)
+            for other in set(tmp_path.iterdir()) - {newest}:
+                shutil.rmtree(other)
+    found = {
+        folder.name: (torch.load(folder / "model.pt"), (folder / "config.json").read_text())
+        for folder in tmp_path.iterdir()
+    }
+    assert found == {"checkpoint-3": (3, "3"), "checkpoint-4": (4, "4")}
+
+
+@pytest.mark.unit
+@pytest.mark.parametrize("name", ["best.pt", "gpt2-v1.pt", "learner-1/best.pt", "sweep1/a.pt"])
+def test_a_number_that_never_changes_makes_no_snapshot(tmp_path, name):
+    for path in (tmp_path / name.replace("1/", "2/"), tmp_path / name):
+        path.parent.mkdir(exist_ok=True)
+        torch.save(1, path)
+    with PastFiles().kept(Moment(epoch=1, step=24)):
+        by_handle(2, path)
+    assert torch.load(path) == 2
+
+
+@pytest.mark.unit
+@pytest.mark.parametrize("name", ["model_{:03}.pt", "Epoch{}/log.txt", "step={}3/shards/0.pt"])
+def test_a_numbered_snapshot_of_the_first_missed_epoch_stays(tmp_path, name):
+    for path in (tmp_path / name.format(1), tmp_path / name.format(2)):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("true")
+    with PastFiles().kept(Moment(epoch=1, step=24)):
+        path.write_text("today's")
+    assert path.read_text() == "true"
+
+
+class Relies(Habit):
+    """It keeps its best model under one name, and writes the next epoch's data as an epoch ends."""
+
+    def __init__(self, machine, folder, every, resumes):
+        super().__init__(machine, resumes)
+        self.options = self.options | {"check_val_every_n_epoch": every}
+        self.folder = folder / ("first", "second")[machine.index]
+        self.folder.mkdir(exist_ok=True)
+        self.best = float("inf")
+        self.found = []  # at each trained step: the files, and what the script believes of them
+        if not (self.folder / "level.npy").exists():
+            np.save(self.folder / "level.npy", 0)
+            torch.save(self.best, self.folder / "best.pt")
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["best"] = self.best
+
+    def on_load_checkpoint(self, checkpoint):
+        self.best = checkpoint["best"]
+
+    def on_validation_end(self):
+        if (score := float(self.trainer.callback_metrics["val_loss"])) < self.best:
+            self.best = score
+            torch.save(score, self.folder / "best.pt")
+
+    def on_train_epoch_end(self):
+        (self.folder / "level.npy").unlink()
+        np.save(self.folder / "level.npy", self.current_epoch + 1)
+
+    def training_step(self, batch, index):
+        if not self.trainer.strategy.is_idle:
+            files = int(np.load(self.folder / "level.npy")), torch.load(self.folder / "best.pt")
+            self.found.append((files, (self.current_epoch, self.best)))
+        return super().training_step(batch, index)
+
+
+@pytest.mark.integration
+@pytest.mark.virtual
+@pytest.mark.parametrize("every", [1, 3])
+@pytest.mark.parametrize(
+    ("events", "resumes"),
+    [(Events(late_by=52), False), *((Events(restart_at=15, away=40), it) for it in (True, False))],
+    ids=["late", "resumed", "restarted"],
+)
+def test_the_files_that_a_script_relies_on_are_written(play, events, resumes, every, tmp_path):  # noqa: F811
+    run = play(functools.partial(Relies, folder=tmp_path, every=every, resumes=resumes), events)
+    found = run.machines[-1].training.found
+    assert found and [files for files, _ in found] == [believed for _, believed in found]
 
 
 @pytest.mark.unit
@@ -178,7 +276,7 @@ def test_scratch_files_and_those_of_an_earlier_run_are_deleted(tmp_path):
     torch.save(1, old := tmp_path / "old.pt")
     files = PastFiles()
     files.began_ms = int(1000 * dated(old).stat().st_mtime) + 1000
-    with files.kept():
+    with files.kept(A_STEP):
         old.unlink()
         with tempfile.TemporaryDirectory(dir=tmp_path) as scratch:
             os.close(tempfile.mkstemp(dir=scratch)[0])
@@ -194,7 +292,7 @@ def test_new_files_and_text_are_written_and_a_rotation_loses_nothing(tmp_path):
     torch.save(1, previous)
     text.write_text("old")
     plain = open
-    with PastFiles().kept():
+    with PastFiles().kept(A_STEP):
         last.rename(previous)
         text.write_text("new")
         for number in (3, 4):
@@ -208,6 +306,6 @@ def test_it_needs_no_safetensors(tmp_path, monkeypatch):
     for name in ("safetensors", "safetensors.torch"):
         monkeypatch.setitem(sys.modules, name, None)
     torch.save(1, path := tmp_path / "epoch.pt")
-    with PastFiles().kept():
+    with PastFiles().kept(A_STEP):
         by_handle(2, path)
     assert torch.load(path) == 1
