@@ -340,6 +340,7 @@ class TrainerClock:
     def after_start_hooks(self) -> None:
         """The batch is about to be trained on, in which a script may step its schedulers."""
         if self._rates is None and not self._is_automatic:
+            self.by_hand.look_at_start_hooks()
             self._rates = RateState(self._trainer)
             self._told.begin_step()
 

@@ -27,9 +27,11 @@ class RatesByHand:
         self.were_ever_set = were_set
         self.end: int | None = None
         self._rates: list[float] = []
+        self._counts: list[Any] = []  # of the schedulers, as the step began
 
     def begin_step(self) -> None:
         self.are_set = False
+        self._counts = self._read_counts()
         self.accept()
 
     def accept(self) -> None:
@@ -40,6 +42,14 @@ class RatesByHand:
         """The script's hooks have run."""
         self.are_set |= self.read() != self._rates
         self.were_ever_set |= self.are_set
+
+    def look_at_start_hooks(self) -> None:
+        """Those of a script that steps its schedulers itself have run, and may have done that."""
+        self.were_ever_set |= self.read() != self._rates and self._read_counts() == self._counts
+
+    def _read_counts(self) -> list[Any]:
+        configs = self._trainer.lr_scheduler_configs
+        return [getattr(config.scheduler, "last_epoch", None) for config in configs]
 
     def end_step(self, position: int, has_skipped: bool) -> bool:
         """Return whether the skip before the step at this position is to be taken back."""

@@ -159,10 +159,11 @@ class Beginning:
         """Return what the next fit needs, since this one is interrupted.
 
         Args:
-            has_set_rates: the script has changed learning rates or parameter groups by hand.
+            has_set_rates: the script has changed learning rates by hand.
         """
         self.release_replaced(trainer)
-        has_changed_optimizers = self._rates is None or has_set_rates
+        has_new_groups = any(len(own.param_groups) != size for own, size in self._sizes.items())
+        has_changed_optimizers = self._rates is None or has_set_rates or has_new_groups
         goes_back = (
             self._phase.restoring_later() if self._phase and has_changed_optimizers else None
         )

@@ -44,6 +44,10 @@ REPORTED = {
         Events(interrupt_at=20),
     ),
     "interrupted second phase": (Script(habits=("new_optimizer",)), Events(interrupt_at=35)),
+    "interrupted after a manual rate": (
+        Script("manual", "halving", "epoch", ("rate_by_hand",)),
+        Events(interrupt_at=25),
+    ),
     "interrupted loop": (Script("plain", pickles=True), Events(interrupt_at=35)),
     "reads max_steps": (Script(scheduler="linear"), Events(0.6)),
     "rollback at the end": (Script("plain"), Events(rollback=(STEPS - 1, 0))),
@@ -128,7 +132,7 @@ def check(run, alone):
 
 ONCE_FAILED = [1798941625, 1798962549, 1798962550, 1798962596]
 ONCE_FAILED += [1798976118, 1798976149, 1798976154, 1798976158, 1798976179, 1798989612]
-ONCE_FAILED += [1799428159, 1799428185, 1799477496]
+ONCE_FAILED += [1799428159, 1799428185, 1799477496, 1799555684]
 ONCE_FAILED += [1799501664, 1799501679, 1799501680, 1799501690, 1799501702, 1799501704, 1799501728]
 
 
