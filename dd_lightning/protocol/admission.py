@@ -289,6 +289,7 @@ class Admission:
         resumes = member.welcome["resumes"] = message.saved is not None and message.continues
         has_begun = message.generation and message.odometer  # a crash may end its first download
         is_behind = run.history.resumed and not has_begun and not resumes
+        run.shortfalls.reads(member)
         if is_behind and slot not in run.positions.confirmed:
             run.shortfalls.resumes_data(member)
         member.data_position, begins_at = run.positions.admit(

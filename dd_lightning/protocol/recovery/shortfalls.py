@@ -76,6 +76,8 @@ class Shortfalls:
         self._has_later_merges = False  # than the checkpoint
         # data slots whose position is older than the weights, each with the step of that position
         self._behind: dict[int, int] = {}
+        # for each data slot, the latest start of the syncer that a reader's weights are from
+        self._readers: dict[int, tuple[int, str]] = {}
 
     def _name(self, member: Member, worth: int, text: str) -> None:
         run = self.run
@@ -149,6 +151,11 @@ class Shortfalls:
 
     # ------------------------------------------------------------------ data
 
+    def reads(self, member: Member) -> None:
+        """Note a data slot's reader, whose place in the data outlives it."""
+        reader = min((start for start, _ in member.join.versions), default=0), member.learner
+        self._readers[member.data_slot] = max(reader, self._readers.get(member.data_slot, reader))
+
     def resumes_data(self, member: Member) -> None:
         """Note that a new process takes its position in the data from the checkpoint."""
         if member.data_slot in self._behind:
@@ -166,9 +173,9 @@ class Shortfalls:
         for learner in self._repeating:
             run.note(DATA_REPEATS.format(learner=learner, saved=self._saved_step))
         self._repeating.clear()
-        for member in run.live:  # it may have begun under a start that has left no checkpoint
-            if min((begun for begun, _ in member.join.versions), default=0) > start:
-                run.note_once(DATA_MAY_REPEAT.format(learner=member.learner))
+        for begun, learner in self._readers.values():
+            if begun > start:  # it may have begun under a start that has left no checkpoint
+                run.note_once(DATA_MAY_REPEAT.format(learner=learner))
 
     # ------------------------------------------------------------------ checkpoints
 
