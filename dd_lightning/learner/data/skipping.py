@@ -26,7 +26,7 @@ def deal_skipping_loaders() -> None:
 def is_rest_of_dealt(loader: Any) -> bool:
     """Return whether `skip_first_batches` has made this loader of a dealt one."""
     samplers = (getattr(loader, name, None) for name in ("batch_sampler", "sampler"))
-    return any(hasattr(sampler, "skip_batches") and _origin(sampler) for sampler in samplers)
+    return any(type(own).__name__ == "SkipBatchSampler" and _origin(own) for own in samplers)
 
 
 @functools.cache

@@ -6,9 +6,11 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
+from dd_lightning.learner.learner import Learner
 from tests.learner.data.test_going_on import BATCHES, LOADERS, ROWS, SIZE, cycle, seeded, train
 from tests.learner.data.test_going_on import new_run as new_run
 from tests.learner.data.test_going_on import pytestmark as pytestmark
+from tests.support.loops import ADDRESS
 
 
 @pytest.fixture
@@ -78,6 +80,16 @@ def test_a_second_restart_in_the_same_epoch_loses_no_sample(new_run, loaders, wo
     batches += train(make, 5, disk, 5, read=skipping(loaders, 3, []))
     batches += train(make, 22, disk, read=skipping(loaders, 8, []))
     assert batches == twin
+
+
+def test_a_sampler_of_the_script_may_have_an_attribute_skip_batches(new_run):
+    sampler = batch_sampler()
+    sampler.skip_batches = 0
+    new_run()
+    model = torch.nn.Linear(1, 1)
+    with Learner(model, torch.optim.SGD(model.parameters()), syncer=ADDRESS) as learner:
+        first = learner.prepare(LOADERS["shuffled"]())
+        assert len(learner.prepare(DataLoader(ROWS, batch_sampler=sampler))) == len(first)
 
 
 def test_an_ordered_loader_goes_on_at_the_batch_that_the_script_counts(new_run, loaders):
