@@ -44,7 +44,7 @@ class RatesByHand:
         self.were_ever_set |= self.are_set
 
     def look_at_start_hooks(self) -> None:
-        """Those of a script that steps its schedulers itself have run, and may have done that."""
+        """Under manual optimization, note rates that changed while no scheduler has stepped."""
         self.were_ever_set |= self.read() != self._rates and self._read_counts() == self._counts
 
     def _read_counts(self) -> list[Any]:

@@ -76,7 +76,7 @@ class Shortfalls:
         self._has_later_merges = False  # than the checkpoint
         # data slots whose position is older than the weights, each with the step of that position
         self._behind: dict[int, int] = {}
-        # for each data slot, the latest start of the syncer that a reader's weights are from
+        # for each data slot: the newest start of the syncer in a reader's weights, and that reader
         self._readers: dict[int, tuple[int, str]] = {}
 
     def _name(self, member: Member, worth: int, text: str) -> None:
