@@ -88,6 +88,13 @@ class StartTogether(pl.Callback):
         self.barrier.wait(WAIT_S)
 
 
+class StepTogether(StartTogether):
+    """The learners keep pace on a busy machine too. A slow one would end with steps left out."""
+
+    def on_after_backward(self, trainer, module):
+        self.barrier.wait(WAIT_S)
+
+
 def as_new_process():
     """Let this thread stand for a restarted learner, which knows nothing of the killed one."""
     BROKEN_OFF.trainings.clear()

@@ -18,6 +18,7 @@ from tests.trainers import (
     QUIET,
     Regression,
     StartTogether,
+    StepTogether,
     assert_equal,
     loader,
     run_threads,
@@ -342,7 +343,7 @@ def test_shards_are_disjoint_and_orders_differ(syncer):
         def learner(i):
             strategy = DecoupledDiLoCoStrategy(ADDRESS, learner=str(i), data=mode)
             options = {"strategy": strategy, "max_epochs": 1}
-            fit = trainer(-1, str(i), [StartTogether(barrier)], **options).fit
+            fit = trainer(-1, str(i), [StepTogether(barrier)], **options).fit
             return lambda: fit(Record((mode, i)), loader(shuffle=True))
 
         run_threads(learner(0), learner(1))
