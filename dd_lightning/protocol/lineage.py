@@ -88,9 +88,9 @@ class Lineage:
         return min((line.tokens for line in self._lines), default=0)
 
     @property
-    def step(self) -> int:
-        """The run's step in the fragment that was merged last."""
-        return max(line.step for line in self._lines)
+    def steps(self) -> list[int]:
+        """The run's step in each fragment."""
+        return [line.step for line in self._lines]
 
     @property
     def usual_steps(self) -> int:

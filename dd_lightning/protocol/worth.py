@@ -8,6 +8,7 @@ line and within the limit. Otherwise it is *apart*: it trains on, and exchanges 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from statistics import fmean
 
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.learner_core import NOTHING_HELD
@@ -24,6 +25,17 @@ def round_steps(run: RunState) -> float:
     """Return the run's steps between two merges of a fragment, as planned or as observed."""
     planned = run.config.algorithm.sync_every * run.links.stretch
     return max(planned, run.lineage.usual_steps)
+
+
+def global_step(run: RunState) -> int:
+    """Return the step of the schedule that the global weights are worth.
+
+    It is that of the newest fragment, which is half a round ahead of the mean while fragments take
+    turns. The first ones after a pause in the merges are far ahead, and must not speak for all.
+    """
+    steps = run.lineage.steps
+    is_in_turns = max(steps) - fmean(steps) <= round_steps(run)
+    return max(steps) if is_in_turns else round(fmean(steps) + round_steps(run) / 2)
 
 
 def limit(run: RunState, member: Member) -> float:

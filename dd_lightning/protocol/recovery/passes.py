@@ -220,7 +220,11 @@ class Pass:
         best = max((self._model_of(source).worth for source in self.done), default=0)
         if not (self.done if self.is_committed else self._enriching()):
             return False
-        if any(worth.is_richer(run, s.member, self._model_of(s), best) for s in self._waiting):
+        is_contested = bool(run.training)  # else nobody would train the missing steps again
+        if any(
+            worth.is_richer(run, source.member, self._model_of(source), best, is_contested)
+            for source in self._waiting
+        ):
             return False
         if self._grace_ends_s == math.inf:
             least_s = max(run.links.cycle_s, run.config.timeouts.lease)

@@ -388,7 +388,7 @@ class Recovery:
     def _follow_weights(self) -> None:
         """Put the run at the step of the richest model that may yet be the global one."""
         run = self.run
-        step = run.lineage.step
+        step = worth.global_step(run)
         is_merging = run.recovery.phase == MERGING
         models = [
             (member, standing)

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from itertools import starmap
 from typing import Any
 
+from dd_lightning.protocol import worth
 from dd_lightning.protocol.actions import CopyToMirror, WriteCheckpoint
 from dd_lightning.protocol.config import AUTO, LEAST_CHECKPOINT_S, SyncerConfig
 from dd_lightning.protocol.rounds import Rounds
@@ -214,8 +215,9 @@ class Checkpoints:
             self._replaced_merges = run.merges
             state["replaced"] = True
         has_recovered = run.lineage.has_grown or (not run.merges and not run.history.resumed)
-        if run.recovery.is_under_way or not has_recovered:  # only learners hold the later steps
-            state["progress"] = min(run.progress, run.lineage.step)
+        step = worth.global_step(run)
+        if run.recovery.is_under_way or not has_recovered or step < max(run.lineage.steps):
+            state["progress"] = min(run.progress, step)  # only learners hold the later steps
         return state
 
     def request_last(self) -> bool:

@@ -87,6 +87,6 @@ def test_a_resumed_run_keeps_what_it_began_with():
     assert not config.as_before(begun).algorithm.halves_interval
 
 
-@each_seed(slow=4, once_failed=[5, 1799428125])
+@each_seed(slow=4, once_failed=[5, 1799428125, 1799564895, 1799564909])
 def test_the_strict_judge_holds_between_frequent_merges(seed):
     play(drawn_churn(seed, steps=STEPS, most_link_s=0.05))
