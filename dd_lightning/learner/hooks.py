@@ -577,6 +577,7 @@ class LearnerHooks(Strategy):
     def _start(self) -> None:
         self._loops.read_optimizers()
         mark_plateaus(config.scheduler for config in self._trainer.lr_scheduler_configs)
+        self._loops.scores.restore_rates()
         self._joined.announcement.epoch = self._trainer.current_epoch
         with self._shared_data.not_reading():
             self._joined.start()

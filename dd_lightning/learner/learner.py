@@ -60,6 +60,7 @@ from dd_lightning.learner.optimizers import mark_plateaus, members_of, share_muo
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.process import interrupts
 from dd_lightning.learner.process.past_files import PastFiles
+from dd_lightning.learner.process.replaced_files import ReplacedFiles
 from dd_lightning.learner.process.stopping import (
     LEFT_CODE,
     SPAWNED,
@@ -181,7 +182,7 @@ class Learner(Pacing):
         self._whole_epochs = WholeEpochs()
         self._module = self._named(self._bare)
         self.epoch_hooks = EpochHooks(self._module, self._keep_schedules)
-        self.past_files = PastFiles()
+        self.past_files = PastFiles(ReplacedFiles(self._warn))
         self._has_stepped = False  # in this process
         self._block = contextlib.ExitStack()
         self._is_in_block = False

@@ -21,6 +21,7 @@ from dd_lightning.learner.loops import trainer_idle
 from dd_lightning.learner.loops.trainer_clock import TrainerClock
 from dd_lightning.learner.loops.trainer_place import FirstBatch, begin_epoch, set_epoch
 from dd_lightning.learner.loops.trainer_return import Beginning, RateState, SecondFit
+from dd_lightning.learner.loops.trainer_scores import KeptScores
 from dd_lightning.learner.optimizers import BY_METRIC
 from dd_lightning.learner.process.past_files import Moment
 
@@ -103,6 +104,7 @@ class _FitLoop(_Loop):
             return
         with self._ours.muted(), self._ours.between_epochs():
             self._plain.on_advance_end()
+        self._ours.keep_scores()
         self.trainer.strategy._after_epoch()
 
     @property
@@ -157,9 +159,14 @@ class _EpochLoop(_Loop):
             self._plain.on_advance_end(fetcher)
 
     def update_lr_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:
-        with self._ours.updating() as is_due:
+        ours = self._ours
+        with ours.updating() as is_due:
+            is_by_score = update_plateau_schedulers and ours.is_training()
+            before = ours.clock.by_hand.read() if is_by_score else []
             if is_due:
                 self._plain.update_lr_schedulers(interval, update_plateau_schedulers)
+            if before:
+                ours.scores.note_cut(before, ours.clock.by_hand.read())
 
     def _should_check_val_fx(self, *args: Any) -> bool:
         is_repeated = self._ours.clock.is_repeated and not self.trainer.should_stop
@@ -176,7 +183,9 @@ class _ValidationLoop(_Loop):
         if is_missed:
             self.trainer.strategy._learner.past_files.note_validation()
             return self._run()  # It is whole, since scripts keep and compare its scores.
-        return self.trainer.strategy._validate(self._run)
+        results = self.trainer.strategy._validate(self._run)
+        ours.keep_scores()
+        return results
 
     def _run(self) -> Any:
         with self._ours.between_epochs(), self._ours.rates_by_score():
@@ -267,6 +276,7 @@ class TrainerLoops:
         self.clock = TrainerClock(trainer, learner)
         self.has_begun = False  # the loader is made, and the start hooks have run
         self.feed = Feed(trainer, learner, self.clock)
+        self.scores = KeptScores(trainer, learner)
         self.first_batch: FirstBatch | None = None  # of a learner whose data goes on
         self.second_fit: SecondFit | None = None  # after an interrupt
         self.is_idle = False  # the present batch
@@ -286,6 +296,7 @@ class TrainerLoops:
         self.beginning.note_attributes(self._trainer, self._learner.has_checkpoint)
         if not self._learner.has_checkpoint:  # these hooks may have changed the rates
             self.beginning.note_optimizers(self._trainer)
+        self.scores.begin()
         if self._learner.was_interrupted:  # `fit` has made its schedulers anew
             self.go_back()
         if self.second_fit is not None:
@@ -394,6 +405,11 @@ class TrainerLoops:
             return self._learner.epoch_hooks.watching()
         return contextlib.nullcontext()
 
+    def keep_scores(self) -> None:
+        """Called after the hooks of a validation, and after those that end an epoch."""
+        if self.is_training():
+            self.scores.write()
+
     @contextlib.contextmanager
     def muted(self, is_of_step: bool = False) -> Iterator[None]:
         """Wrap the hooks of the present epoch, which may be a missed one."""
@@ -431,6 +447,8 @@ class TrainerLoops:
             if not self._has_kept_rates:
                 self._learner._warn(RATES_KEPT)
             self._has_kept_rates = True
+        elif self.is_training():
+            self.scores.note_cut(before, after)
 
     # ------------------------------------------------------------------ batches
 

@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 from dd_lightning.files import appearing
 from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.process import series
+from dd_lightning.learner.process.replaced_files import ReplacedFiles
 from dd_lightning.learner.wrappers import overridden
 
 KEPT = "{path} stays as it is, although a hook of a missed epoch or step has replaced or deleted it"
@@ -52,10 +53,14 @@ class PastFiles:
     A snapshot has the number of its epoch or step in its path, or it is a binary file that the
     script saves only once. What a script saves regularly shows in the first missed epoch, at the
     first validation, or when two epochs save it.
+
+    Args:
+        replaced: keeps the other files that a learner replaces before its first own step.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, replaced: ReplacedFiles | None = None) -> None:
         self.began_ms = 0  # the Unix time at which the run began
+        self._replaced = replaced
         self._moment = Moment(0, 0, -1)
         self._first_epoch = 0  # of those that the learner is making up for
         self._first_validated: int | None = None
@@ -147,6 +152,7 @@ class PastFiles:
             else:
                 comes_back = any(series.precedes(saved, path) for saved in self._saved)
             if not comes_back:
+                self._let_go(path, copy)
                 self._written.add(path)
                 continue
             os.makedirs(os.path.dirname(path), exist_ok=True)
@@ -165,11 +171,13 @@ class PastFiles:
         path = _path_of(file)
         self._saved.add(path)
         is_of_run = os.path.isfile(path) and 1000 * os.stat(path).st_mtime >= self.began_ms
-        if path in self._written or not (is_of_run and self._is_snapshot(path, Path(path))):
-            self._written.add(path)
-            return False
-        self._name(path)
-        return True
+        if is_of_run and path not in self._written:
+            if self._is_snapshot(path, Path(path)):
+                self._name(path)
+                return True
+            self._let_go(path, Path(path))
+        self._written.add(path)
+        return False
 
     def _is_snapshot(self, path: str, content: Path) -> bool:
         epoch, step, _, is_of_step = self._moment
@@ -188,11 +196,11 @@ class PastFiles:
             self._named.add(path)
             tell(KEPT.format(path=path))
 
-    def _is_of_run(self, path: str) -> bool:
-        if not os.path.isfile(path) or 1000 * os.stat(path).st_mtime < self.began_ms:
-            return False
-        with open(path, "rb") as file:
-            return b"\0" in file.read(1024)
+    def _let_go(self, path: str, content: Path) -> None:
+        """A file of the run is replaced or deleted for good."""
+        if self._replaced and not (self._moment.own_steps or content.is_symlink()):
+            with overridden(self, "_thread", None):
+                self._replaced.keep(Path(path), content)
 
 
 def _path_of(file: Any) -> str:
