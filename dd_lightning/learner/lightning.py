@@ -11,10 +11,12 @@ __all__ = [
     "DDPStrategy",
     "DeepSpeedStrategy",
     "DistributedSamplerWrapper",
+    "EarlyStopping",
     "FSDPPrecision",
     "FSDPStrategy",
     "LambdaCallback",
     "LightningModule",
+    "ModelCheckpoint",
     "ModelParallelStrategy",
     "ParallelStrategy",
     "SIGTERMException",
@@ -35,7 +37,7 @@ if TYPE_CHECKING or package_in_use() == PACKAGES[0]:
     from lightning.fabric.plugins import TorchCheckpointIO
     from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
     from lightning.pytorch import Callback, LightningModule, Trainer
-    from lightning.pytorch.callbacks import LambdaCallback
+    from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint
     from lightning.pytorch.core import saving
     from lightning.pytorch.plugins.precision import FSDPPrecision
     from lightning.pytorch.strategies import (
@@ -58,7 +60,7 @@ else:
     from lightning_fabric.plugins import TorchCheckpointIO
     from lightning_fabric.utilities.distributed import DistributedSamplerWrapper
     from pytorch_lightning import Callback, LightningModule, Trainer
-    from pytorch_lightning.callbacks import LambdaCallback
+    from pytorch_lightning.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint
     from pytorch_lightning.core import saving
     from pytorch_lightning.plugins.precision import FSDPPrecision
     from pytorch_lightning.strategies import (

@@ -13,12 +13,13 @@ from typing import Any, Literal
 
 import msgspec
 import torch
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from dd_lightning.checksums import DamagedFile, read_json, write_json
 from dd_lightning.files import is_url
 from dd_lightning.learner.folders import MARKS, folder_name
 from dd_lightning.learner.learner import Learner
-from dd_lightning.learner.loops.trainer_idle import is_kind, is_ours
+from dd_lightning.learner.lightning import EarlyStopping, ModelCheckpoint
 
 FORGETS = "The learner goes on without its earlier best checkpoints, patience and plateaus."
 NOT_WRITTEN = "a restart without a checkpoint would forget its best scores and plateaus: {error}"
@@ -76,9 +77,9 @@ class KeptScores:
         if learner.has_checkpoint or learner.was_interrupted:
             return
         scores = self._read() if group is None else group.shared(self._read, Scores)
-        for saver in self._callbacks("ModelCheckpoint"):
+        for saver in self._callbacks(ModelCheckpoint):
             _give_checkpoints(saver, scores.checkpoints.get(saver.state_key, {}))
-        for stopper in self._callbacks("EarlyStopping"):
+        for stopper in self._callbacks(EarlyStopping):
             if known := scores.stoppers.get(stopper.state_key):
                 stopper.best_score = torch.tensor(known.best)
                 stopper.wait_count = known.waited
@@ -134,11 +135,11 @@ class KeptScores:
 
     def _present(self) -> Scores:
         scores = Scores(cuts=dict(self._cuts))
-        for saver in self._callbacks("ModelCheckpoint"):
+        for saver in self._callbacks(ModelCheckpoint):
             files = {str(path): float(score) for path, score in saver.best_k_models.items()}
             if finite := {path: score for path, score in files.items() if math.isfinite(score)}:
                 scores.checkpoints[saver.state_key] = finite
-        for stopper in self._callbacks("EarlyStopping"):
+        for stopper in self._callbacks(EarlyStopping):
             if math.isfinite(best := float(stopper.best_score)):
                 scores.stoppers[stopper.state_key] = Patience(best, stopper.wait_count)
                 scores.rollbacks = self._learner.welcome.rollbacks
@@ -149,12 +150,12 @@ class KeptScores:
                 )
         return scores
 
-    def _callbacks(self, kind: str) -> list[Any]:
-        return [own for own in self._trainer.callbacks if is_kind(own, [kind]) and not is_ours(own)]
+    def _callbacks(self, kind: type) -> list[Any]:
+        return [own for own in self._trainer.callbacks if isinstance(own, kind)]
 
     def _plateaus(self) -> dict[int, Any]:
         schedulers = enumerate(config.scheduler for config in self._trainer.lr_scheduler_configs)
-        return {index: own for index, own in schedulers if is_kind(own, ["ReduceLROnPlateau"])}
+        return {index: own for index, own in schedulers if isinstance(own, ReduceLROnPlateau)}
 
 
 def _may_exist(path: str) -> bool:

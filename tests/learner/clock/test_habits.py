@@ -45,6 +45,7 @@ QUICK = {
 
 @pytest.fixture
 def play(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     return lambda script, events: VirtualRun(script, events, tmp_path, monkeypatch)
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import Callback, EarlyStopping, ModelCheckpoint
 from torch.optim import lr_scheduler
 
 from tests.learner.clock.test_habits import play  # noqa: F401
@@ -20,11 +20,6 @@ pytestmark = [
 ]
 LOSSES = [5.0, 2.0, 3.0, 4.0, 4.5, 4.6, 4.7, 4.8]  # the model overfits from its third epoch on
 RESTART = Events(restart_at=50, away=2)  # early in the fifth epoch
-
-
-@pytest.fixture(autouse=True)
-def in_own_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
 
 
 class Overfits(Habit):
@@ -74,6 +69,28 @@ def test_early_stopping_ends_in_the_epoch_of_a_plain_run(play):  # noqa: F811
     assert restarted.extras[0].stopped_epoch == StopsEarly().run().extras[0].stopped_epoch == 5
 
 
+class HasNamesakes(Overfits):
+    def make_callbacks(self, _):
+        return [type(name, (Callback,), {})() for name in ("EarlyStopping", "ModelCheckpoint")]
+
+
+def test_a_scripts_own_callbacks_may_have_the_names_of_lightnings(play):  # noqa: F811
+    restarted = play(HasNamesakes, RESTART).machines[-1].training
+    assert restarted.global_step == HasNamesakes().run().global_step
+
+
+class StopsAndIsDamaged(StopsEarly):
+    def setup(self, stage):
+        for file in Path(".learners").glob("scores-*-1.json") if self.machine.index else ():
+            file.write_bytes(file.read_bytes()[:-9])
+
+
+def test_a_damaged_file_of_scores_is_named_and_the_learner_trains_on(play):  # noqa: F811
+    run = play(StopsAndIsDamaged, RESTART)
+    assert run.machines[-1].training.made > 30
+    assert [text for text in run.warnings if "-1.json is damaged" in text]
+
+
 class CutsOnPlateaus(Overfits):
     """No peer's rate is taken over, since a second scheduler shares the optimizer."""
 
@@ -104,6 +121,7 @@ def test_each_step_has_the_rate_of_a_plain_run(play, script):  # noqa: F811
 
 
 def test_a_new_run_in_the_same_folder_begins_without_scores(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     for name in ("one", "two"):
         run = VirtualRun(StopsEarly, Events(), tmp_path / name, monkeypatch)
         assert [machine.training.extras[0].stopped_epoch for machine in run.machines] == [5, 5]
