@@ -221,7 +221,7 @@ class Learner(Pacing):
         other.own_steps = self.own_steps
         other.has_finished = self.has_finished
         other._cannot_join = A_COPY
-        return vars(other) | {"_step_watch": None, "epoch_hooks": None}
+        return vars(other) | {"_step_watch": None, "epoch_hooks": None, "past_files": None}
 
     # ------------------------------------------------------------------ a loop of one's own
 
