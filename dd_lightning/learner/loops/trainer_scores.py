@@ -22,7 +22,10 @@ from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.lightning import EarlyStopping, ModelCheckpoint
 
 FORGETS = "The learner goes on without its earlier best checkpoints, patience and plateaus."
-NOT_WRITTEN = "a restart without a checkpoint would forget its best scores and plateaus: {error}"
+NOT_WRITTEN = (
+    "its best scores cannot be saved ({error}), so a restart without a checkpoint would forget "
+    "them. Give the Trainer a `default_root_dir` that can be written."
+)
 
 
 class Patience(msgspec.Struct):

@@ -155,6 +155,13 @@ def test_a_best_model_and_a_history_that_the_script_replaces_are_kept(play, dele
     assert json.loads((kept / "history.json").read_text()) == plain.history[:4]
 
 
+def test_the_best_model_is_kept_if_the_working_directory_takes_no_folder(play):  # noqa: F811
+    Path(".learners").touch()
+    play(SavesByHand, RESTART)
+    (kept,) = Path("second/.learners").glob("replaced-*/best.pt")
+    assert torch.load(kept) == min(LOSSES)
+
+
 def test_a_run_without_a_fault_keeps_no_copies(play):  # noqa: F811
     play(SavesByHand, Events())
     assert not Path(".learners").exists()
